@@ -6,7 +6,8 @@ from msgspec.structs import replace
 from thinning import further
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.primitives.effects import Send
-from torchbft.protocols.round.roles.interface import Abstained, StopTraining, Waiting
+from torchbft.protocols.round.roles.contributor import SKIP_FACTOR
+from torchbft.protocols.round.roles.interface import Abstained, StartTraining, StopTraining, Waiting
 from torchbft.sim.round.adversaries import ATTACKERS, from_agent
 from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, simulated_run
 
@@ -77,20 +78,35 @@ def test_a_silent_member_cannot_stall_a_round_in_which_another_abstains():
     assert not any(wait.are_needed for _, wait in waits)
 
 
-def test_a_member_that_left_a_round_to_the_others_trains_if_one_of_them_fails():
+def start_of_training_after_a_copy(seconds):
+    """Let d copy the model in a round of 30 s, during which c crashes."""
     run = simulated_run("abcd", rounds=4, version=7)
     harness = RoundHarness(run, trainer=SimulatedTrainer(30.0))
     model, clock = harness.models["d"], harness.cluster.clock
+    starts = {}
 
     def copy(number, root, holders):
-        clock.after(10.0, lambda: model._move_to(number, root))
+        clock.after(seconds, lambda: model._move_to(number, root))
         clock.after(15.0, lambda: harness.cluster.crash("c"))
 
+    def listen(peer, effect):
+        if isinstance(effect, StartTraining) and effect.round == 2:
+            starts[peer] = clock.now
+
     model.sync, model.incorrect_from = copy, 1
+    harness.listeners.append(listen)
     harness.start()
     finish(harness, "abd")
     assert harness.sets.decided[2] == ("a", "b", "d")
-    assert not harness.sets.void
+    return starts["d"] - starts["a"]
+
+
+def test_a_member_that_left_a_round_to_the_others_trains_if_one_of_them_fails():
+    assert start_of_training_after_a_copy(10.0) == pytest.approx(SKIP_FACTOR * 30.0, abs=1.0)
+
+
+def test_a_member_trains_at_once_if_the_round_has_waited_for_its_copy():
+    assert start_of_training_after_a_copy(600.0) == pytest.approx(600.0, abs=1.0)
 
 
 def adaptive_run(names, steps):

@@ -7,13 +7,17 @@ from torchbft.primitives.ids import Round
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.progress import stop_voters, stop_wishes
 from torchbft.protocols.round.ledger.queries import committed_authors, matching_reveals, reveal_of
-from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
+from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, RoundState
 from torchbft.protocols.round.roles import interface as io
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.relays import push_targets
 
 LATE_START_SECONDS = 2.0
 """A peer that catches up later than this in a round starts to train with the next one."""
+
+SKIP_FACTOR = 1.25
+"""It trains after all if the round lacks commitments at this multiple of the time that the
+(f + 1)-th took. Whatever f members do, that time is between those of two honest ones."""
 
 
 class Contributor:
@@ -29,7 +33,7 @@ class Contributor:
         self._ctx = ctx
         self._trained: int | None = None
         self._skipped: tuple[int, float] | None = None
-        """A round that this peer leaves to the others, and until when."""
+        """A round that this peer leaves to the others, and until when at the latest."""
         self.stop_requests = 0
         self.wants_stop = stop_wishes(ctx.log.statements()).get(ctx.me)
 
@@ -46,7 +50,7 @@ class Contributor:
         ctx, current = self._ctx, state.current
         if state.phase != RoundPhase.COMMIT or not self._owes_update(state, current.number):
             return None
-        if self._trained == current.number or self._is_skipping(current.number, now):
+        if self._trained == current.number or self._is_skipping(current, now):
             return None
         self._trained = current.number
         assignment = dict(current.assignments).get(ctx.me, ())
@@ -65,11 +69,12 @@ class Contributor:
         if root is not None and ctx.phase_start is not None:
             delay = now - ctx.phase_start
             is_late = delay > LATE_START_SECONDS and self._trained != current.number
-            is_spare = previous is not None and len(previous.accepted) >= current.m_min
+            accepted = previous.accepted if previous is not None else ()
+            is_spare = sum(item.author != ctx.me for item in accepted) >= current.m_min
             if is_late and is_spare and ctx.once("skip", current.number):
                 until = ctx.phase_start + ctx.waits.patience("commit", delay)
                 self._skipped = current.number, until
-        is_out = root is None or self._is_skipping(current.number, now)
+        is_out = root is None or self._is_skipping(current, now)
         if not is_out or len(ctx.commitments(current)) < current.m_min:
             return []
         return self.on_abstained(io.Abstained(Round(current.number), "catching up"), state, now)
@@ -137,11 +142,17 @@ class Contributor:
         number += bool(ctx.log.get(number + 1, m.STOP_SLOT))
         return ctx.log.sign(m.StopWithdrawal(*ctx.header(number)))
 
-    def _is_skipping(self, number: int, now: float) -> bool:
-        if self._skipped is None:
+    def _is_skipping(self, current: RoundState, now: float) -> bool:
+        ctx, start = self._ctx, self._ctx.phase_start
+        if self._skipped is None or start is None:
             return False
-        skipped, until = self._skipped
-        return skipped == number and self._ctx.wait_until(until, now)
+        number, until = self._skipped
+        if number != current.number:
+            return False
+        times = sorted(ctx.commitments(current).values())
+        if len(times) > current.f:
+            until = min(until, start + SKIP_FACTOR * (times[current.f] - start))
+        return ctx.wait_until(until, now)
 
     def _owes_update(self, state: LedgerState, number: int) -> bool:
         log = self._ctx.log
