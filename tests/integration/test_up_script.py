@@ -133,7 +133,9 @@ def test_a_script_is_compared_together_attacked_and_alone(up):
     assert "[peer-2]" not in err
     assert "peer-2 " in Path("run/peers/peer-2/trainer.log").read_text()
     view = load_run_view(Path("run"))
-    assert all(ended.judged_loss for ended in view.peers["peer-1"].rounds.values())
+    for number in range(10):
+        losses = [peer.rounds[number].judged_loss for peer in view.peers.values()]
+        assert sum(map(bool, losses)) >= 3, "three verdicts decide, so the last judge may be spared"
     assert all(cost.judging for cost in view.measured_costs())
     assert any("manual_seed" in note for note in result["notes"])
     assert result["init_command"] in Path(result["report"]).read_text()
