@@ -131,13 +131,19 @@ class Command(TyperCommand):
     """A command whose usage line shows its arguments as they are named."""
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
-        """Leave out hidden arguments, and add no brackets to a name that has its own."""
+        """Leave out hidden arguments, and give an optional one a single pair of brackets.
+
+        Versions of typer differ in whether they bracket a name that we chose.
+        """
         pieces = ["[OPTIONS]"]
         for parameter in self.params:
-            if not getattr(parameter, "hidden", False):
-                name = parameter.metavar or ""
-                usage = parameter.get_usage_pieces(ctx)
-                pieces += [name] if usage and name.startswith("[") else usage
+            if getattr(parameter, "hidden", False):
+                continue
+            name = parameter.metavar
+            usage = parameter.get_usage_pieces(ctx)
+            if usage and name and not parameter.required:
+                usage = [name if name.startswith("[") else f"[{name}]"]
+            pieces += usage
         return pieces
 
 
