@@ -133,7 +133,7 @@ class Command(TyperCommand):
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         """Leave out hidden arguments, and give an optional one a single pair of brackets.
 
-        Versions of typer differ in whether they bracket a name that we chose.
+        Versions of typer differ in whether they put brackets around a ``metavar``.
         """
         pieces = ["[OPTIONS]"]
         for parameter in self.params:
