@@ -73,6 +73,7 @@ class RoundChoice:
 
     def choose(self, ledger: SignedLedger) -> tuple[SignedCheckpoint, list[str]]:
         """Like ``checkpoint``. Also return what the choice rests on that nobody has signed."""
+        from torchbft.protocols.round.ledger.state import RoundPhase
         from torchbft.verify.signed_checkpoint import checkpoint_of
 
         if not (self.best or self.metric):
@@ -86,6 +87,8 @@ class RoundChoice:
         if ranking.guess:
             print_status(f"warning: {ranking.guess}")
         print_status(f"round {best} is the best: {ranking.describe(best)}")
+        if ledger.state.phase != RoundPhase.FINISHED:
+            print_status("warning: the run has not finished, so a later round may be better")
         if unsigned:
             print_status(f"that choice also rests on {'; and on '.join(unsigned)}")
         try:

@@ -14,6 +14,8 @@ from torchbft.cli.output import ExitCode, print_result, print_status
 from torchbft.verify.findings import Verdict
 from torchbft.verify.run_directory import check_holds_run
 
+UNFINISHED = "the run has not finished in these logs, so a member may have later rounds"
+
 
 def verify(
     run_dir: RunDirectory = Path(),
@@ -51,6 +53,8 @@ def verify(
     print_problems(verdict)
     for note in filter(None, (verdict.left_out, verdict.unchecked)):
         print_status(f"note: {note}")
+    if verdict.ok and not verdict.finished:
+        print_status(f"note: {UNFINISHED}")
     for weakness in verdict.weaknesses:
         print_status(f"warning: {weakness}")
     counts = ", ".join(f"{count:,} {name}" for name, count in verdict.checked.items())
@@ -59,6 +63,7 @@ def verify(
     last = verdict.last_signed
     data = {
         "ledger_verified": verdict.ok,
+        "finished": verdict.finished,
         "checked": verdict.checked,
         "run_id": verdict.run_id,
         "head": verdict.head if verdict.ok else "",

@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
+from torchbft.primitives.site_metrics import SiteReport
 from torchbft.pytorch.task import evaluate, load_task
+from torchbft.storage.metrics_file import append_record
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.run import verify
 
@@ -46,6 +48,19 @@ def test_a_stored_run_exports_its_last_signed_model_without_payloads(torchbft, t
     checkpoint = f"peers/{result['member']}/checkpoints/round-{result['round']}.safetensors"
     AgreedState.load(run / checkpoint).load_into(agreed)
     assert evaluate(task, exported) == evaluate(task, agreed)
+
+
+@pytest.mark.parametrize("name", ["embedded-finished", "embedded-stopped"])
+def test_verify_and_the_best_round_say_if_the_run_is_unfinished(torchbft, tmp_path, name):
+    run = unpack(name, tmp_path)
+    is_finished = name.endswith("finished")
+    for folder in run.glob("peers/*"):
+        append_record(folder, SiteReport(1, folder.name, {"loss": 1.0}))
+    verified = torchbft("verify", run, "--json")
+    assert verified.data["finished"] == is_finished
+    for ran in (verified, torchbft("export", run, "--best")):
+        assert ran.code == 0, ran.err
+        assert ("the run has not finished" not in ran.err) == is_finished
 
 
 def test_forged_and_unsigned_checkpoints_are_passed_over(torchbft, run):
