@@ -40,6 +40,7 @@ from torchbft.net.listening import ListenSetting
 from torchbft.net.metering import BBR, set_congestion_control
 from torchbft.net.ports import bind_host, check_port, is_loopback
 from torchbft.net.routes import Routes
+from torchbft.node.invitations.records import INVITATIONS_DIR
 from torchbft.node.machine_share import MEMORY_SHARE
 from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftError, temporary_space
@@ -373,7 +374,7 @@ def _check_member(run: RunSpec, me: Member, directory: Path) -> Iterator[CheckRe
     yield _attempt("keys", check_keys)
     yield _attempt("locks", lambda: _check_locks(directory.parent))
     if address := ListenSetting.parse().of_node(me):
-        yield _check_own_port(*address, directory)
+        yield _check_own_port(run, *address, directory)
     if run.ledger.kind == "cometbft" and me.validator:
         yield from _check_cometbft(run, me, directory)
     for path in filter(Path.exists, (directory / name for name in LOGS)):
@@ -404,14 +405,19 @@ def _check_membership(run: RunSpec, me: Member, directory: Path) -> Iterator[Che
     yield CheckResult("threshold", OK, f"the run tolerates {membership.threshold}")
 
 
-def _check_own_port(host: str, port: int, directory: Path) -> CheckResult:
-    def check() -> str:
+def _check_own_port(run: RunSpec, host: str, port: int, directory: Path) -> CheckResult:
+    check = f"port {port}"
+    try:
         if is_in_use(directory):
-            return "in use by this member's running node"
+            return CheckResult(check, OK, "in use by this member's running node")
         check_port(host, port)
-        return "free"
-
-    return _attempt(f"port {port}", check)
+    except TorchbftError as error:
+        is_inviting = len(run.members) == 1 and (directory / INVITATIONS_DIR).exists()
+        if is_inviting and error.code == "port-in-use":
+            hint = "if that is torchbft invite, leave it running until all members have signed"
+            return CheckResult(check, WARN, str(error), hint)
+        return _failure(check, error)
+    return CheckResult(check, OK, "free")
 
 
 def _check_binary() -> CheckResult:
@@ -436,7 +442,7 @@ def _check_cometbft(run: RunSpec, me: Member, directory: Path) -> Iterator[Check
     yield _check_binary()
     if not run.relays:
         address = ListenSetting.parse().ledger or (bind_host(me.host), me.ledger_address[1])
-        yield _check_own_port(*address, directory)
+        yield _check_own_port(run, *address, directory)
     if not home.is_fresh:
         yield _attempt("genesis", lambda: home.check(run))
         if not is_in_use(directory):

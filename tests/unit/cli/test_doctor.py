@@ -146,6 +146,15 @@ def test_an_occupied_port_fails(run_file: Path, free_port: int) -> None:
     assert_failed(result, "port-in-use", free_port, os.getpid())
 
 
+def test_a_founder_is_not_advised_to_stop_its_invite(torchbft, run_file, free_port):
+    assert torchbft("invite", "--run", run_file, "--no-wait").code == 0
+    assert result_of(run_file, f"port {free_port}").state == "ok"
+    with socket.create_server(("", free_port)):
+        result = result_of(run_file, f"port {free_port}")
+    assert result.state == "warn"
+    assert "torchbft invite" in result.hint
+
+
 def test_a_port_held_by_the_members_own_node_passes(run_file: Path, free_port: int) -> None:
     with socket.create_server(("", free_port)):
         with DirectoryLock(run_file.parent / "peers" / "a"):
