@@ -276,6 +276,11 @@ def _notes(comparison: Comparison, curves: Curves, *, is_shared: bool) -> Iterat
         )
     if first.is_private == is_shared:
         yield f"for the real run, remove private={is_shared} from torchbft.join"
+    if is_shared and runs[TOGETHER].local.run.data.mode == "private":
+        yield (
+            "this rehearsal had the defences for private data; to rehearse those for a dataset"
+            f" that all members share, add --samples {first.samples}"
+        )
     if not curves.keys() - {"training loss"}:
         yield "to compare models, return a held-out metric from swarm.on_round"
     yield from _left_out_notes(script, runs[TOGETHER])

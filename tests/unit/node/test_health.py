@@ -196,6 +196,13 @@ def test_a_run_that_nobody_judges_is_not_protected():
     assert diagnose(RunSymptoms(RUN, [], screening=ScreeningSummary(9, 3))).protected.state == "yes"
 
 
+def test_a_short_run_that_was_never_screened_needs_action_once_it_has_finished():
+    finished = RunEnded(at=0.0, status="finished", reason="", rounds=2)
+    never, once = ScreeningSummary(0, 2, "why"), ScreeningSummary(1, 1, "why")
+    assert findings([], screening=never, end=finished) == [("not-screened", "", True)]
+    assert findings([], screening=never) == findings([], screening=once, end=finished) == []
+
+
 def test_all_views_name_a_harmful_member_and_the_command_that_removes_it(tmp_path):
     (tmp_path / "run.toml").write_text(dump_run(RUN))
     folder = tmp_path / "peers" / FIRST

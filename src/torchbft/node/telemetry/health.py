@@ -231,7 +231,8 @@ def _protection(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
         return HealthAnswer("yes", f"{tolerated}; {counts}"), ""
     answer = HealthAnswer("partly", f"{counts}; in the last one, {screening.why_unscreened}")
     remedy = "Every member has to be running, and its script has to call swarm.score_with"
-    return answer, remedy if screening.unscreened >= STREAK else ""
+    was_never_screened = seen.is_finished and not screening.screened
+    return answer, remedy if was_never_screened or screening.unscreened >= STREAK else ""
 
 
 def _current_members(seen: RunSymptoms) -> list[str]:

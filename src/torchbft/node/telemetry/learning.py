@@ -71,7 +71,7 @@ class LearningCurve:
         if abs(costs[late] - costs[0]) < noise:
             return Trend("unknown", f"{overall}, which is within its noise")
         if not _is_lower(costs[late], costs[0]):
-            return Trend("no", f"it is no better than at first: {overall}")
+            return Trend("no", f"it is no better than when first measured: {overall}")
         if self.is_sampled or _is_lower(costs[late], costs[early]):
             return Trend("yes", overall)
         if is_finished:

@@ -55,13 +55,16 @@ class OwnModel:
     doubt: str = ""
 
     def __str__(self) -> str:
-        losses = f"{self.agreed_loss:.4g} with the agreed model and {self.tuned_loss:.4g}"
+        losses = (
+            f"on the samples held out from tuning, the loss is {self.agreed_loss:.4g} with the"
+            f" agreed model and {self.tuned_loss:.4g}"
+        )
         if self.is_tuned:
             steps = "1 step" if self.steps == 1 else f"{self.steps} steps"
-            return f"tuned for {steps}: the held-out loss is {losses} with the tuned one"
+            return f"tuned for {steps}: {losses} with the tuned one"
         if not math.isfinite(self.agreed_loss):
             return "kept the agreed model: its loss is NaN or infinite on the held-out samples"
-        kept = f"kept the agreed model: the held-out loss is {losses} at best after tuning"
+        kept = f"kept the agreed model: {losses} at best after tuning"
         if self.tuned_loss >= self.agreed_loss:
             return kept
         if self.doubt:
