@@ -215,7 +215,8 @@ def test_a_compiled_model_keeps_its_first_step_and_is_compiled_once(points: Tens
 def test_the_loops_of_the_manual_reach_the_same_model(points: TensorDataset) -> None:
     manual = (Path(__file__).parents[3] / "docs" / "guides" / "training-loop.md").read_text()
     roots = []
-    batches, _, _, step, *_ = re.findall(r"```python\n(.*?)```", manual, re.DOTALL)
+    batches, steps, epoch, step, *_ = re.findall(r"```python\n(.*?)```", manual, re.DOTALL)
+    assert all("swarm.score_with(" in code for code in (batches, steps, epoch, step))
     for code in (batches, step):
         member = join()
         package = SimpleNamespace(join=lambda *_, swarm=member.swarm: swarm)
