@@ -24,18 +24,19 @@ TORCHFT_VERSION := 0.2.0
 OPENTELEMETRY_VERSION := 1.39.1
 # titanoboa pins packages that the docs need in other versions, so it has its own environment.
 CONTRACT := $(TOOLS)/contract
-EXTRAS := $(addprefix --extra=,accelerate bench chain docs huggingface lightning lora tensorboard)
+EXTRAS := $(addprefix --extra=,accelerate bench chain docs huggingface lightning tensorboard)
 # These tests only compute: none has a short timeout, so they also pass with little of a core.
 COMPUTE := tests/conformance $(filter-out %/pytorch %/__pycache__,$(wildcard tests/property/*)) \
 	$(addprefix tests/unit/,attacks bench exact protocols sim tensors verify) \
 	$(addprefix tests/unit/,distributed/allreduce inference/redundancy inference/verification) \
-	$(wildcard tests/unit/pytorch/features/test_audit*.py)
+	$(addprefix tests/unit/,cometbft/protocol features/audit/trainer) \
+	$(wildcard tests/unit/features/*/test_*.py)
 PYTEST := $(BIN)/python -m pytest -n 2 --dist loadgroup
 # What `make test` leaves. .ci/run divides it between test-compute and test-processes.
 REMAINING := -m 'slow or not default_run'
 # The tests' processes already use every core, and spinning threads slow them down.
 test test-all test-slow test-release test-compute test-processes test-gpu test-oldest test-arm: export OMP_NUM_THREADS ?= 1
-# Only tests in .venv record their CPU time: another environment may lack psutil.
+# Only tests in .venv record their CPU time: the contract's environment lacks psutil.
 test-contract test-oldest test-arm: export TEST_CPU_TIMES :=
 unexport PYTHONDONTWRITEBYTECODE  # or each of the tests' many processes compiles the package again
 

@@ -43,31 +43,31 @@ from support.host import Host
 from support.measuring import scratch_directory
 
 from torchbft import Swarm, Task, attacks
-from torchbft.attacks.cheats.training import HalfBatch
+from torchbft.attacks.cheats import HalfBatch
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
-from torchbft.bench.audit_trials import SoloMember, audit
-from torchbft.calibration import audit as calibration
+from torchbft.features.audit import calibration
+from torchbft.features.audit.bench import SoloMember, audit
+from torchbft.features.audit.interface import AuditResult, AuditTask, Duty
+from torchbft.features.audit.ledger.events import AuditorFlagged, AuditOutcome
+from torchbft.features.audit.ledger.queries import suspended
+from torchbft.features.audit.ledger.summary import draw_chance
+from torchbft.features.audit.simulator.part import Audits, audited_run
+from torchbft.features.audit.storage import JOB_KIND, AuditFiles, AuditJob
+from torchbft.features.audit.trainer import carry as carries
+from torchbft.features.audit.trainer.snapshots import copied
+from torchbft.features.audit.trainer.task_audits import MemberAudits
+from torchbft.features.audit.trainer.trial import trial_subject
 from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.runspec import Audit, RunSpec
-from torchbft.protocols.round.features.audit.events import AuditorFlagged, AuditOutcome
-from torchbft.protocols.round.features.audit.interface import AuditResult, AuditTask, Duty
-from torchbft.protocols.round.features.audit.queries import suspended
-from torchbft.protocols.round.features.audit.summary import draw_chance
 from torchbft.protocols.round.ledger.assignment import sample_indices
-from torchbft.pytorch.features.audit import carry as carries
-from torchbft.pytorch.features.audit.snapshots import copied
-from torchbft.pytorch.features.audit.task_audits import MemberAudits
-from torchbft.pytorch.features.audit.trial import trial_subject
 from torchbft.pytorch.links.base import RoundStart
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.solo import SoloNode
 from torchbft.pytorch.task import build_model, evaluate
 from torchbft.pytorch.tasks import get_task
-from torchbft.sim.round.features.audit import Audits, audited_run
 from torchbft.sim.round.harness import RoundHarness
-from torchbft.storage.audit_files import JOB_KIND, AuditFiles, AuditJob
 
 MODELS = {"mlp": "digits", "cnn": "fashion_mnist", "gpt": "kjv", "lora": "lora"}
 RATE, DEFAULTS = 0.05, Audit(rate=1.0)

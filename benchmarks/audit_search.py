@@ -41,16 +41,16 @@ from support.arguments import argument_parser
 from support.measuring import scratch_directory
 from support.results import process_pool
 
-from torchbft.attacks.cheats.training import Cheat
-from torchbft.bench.audit_trials import Presented, SoloMember
+from torchbft.attacks.cheats import Cheat
 from torchbft.bench.in_process import next_state, train_round
+from torchbft.features.audit.bench import Presented, SoloMember
+from torchbft.features.audit.interface import AuditTask, Duty
+from torchbft.features.audit.ledger.bisection import exhaustive_step
+from torchbft.features.audit.ledger.records import Claim
+from torchbft.features.audit.trainer.replica import run_to_end
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.round.features.audit.bisection import exhaustive_step
-from torchbft.protocols.round.features.audit.interface import AuditTask, Duty
-from torchbft.protocols.round.features.audit.records import Claim
 from torchbft.pytorch.data import Feed
-from torchbft.pytorch.features.audit.replica import run_to_end
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.solo import local_run

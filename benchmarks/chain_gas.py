@@ -28,8 +28,8 @@ def _measure(url: str, size: int) -> dict[str, int]:
     from eth_keys.datatypes import PrivateKey
     from support.local_chain import address, give_coins, run_of, settlement_of
 
-    from torchbft.chain.contract import Contract, ContractCall
-    from torchbft.chain.encoding import Checkpoint, Deployment, sign
+    from torchbft.features.chain.contract.client import Contract, ContractCall
+    from torchbft.features.chain.contract.encoding import Checkpoint, Deployment, sign
     from torchbft.primitives.faults import FaultModel
 
     keys = {f"m{i:02d}": PrivateKey(bytes([i + 1]) * 32) for i in range(size)}

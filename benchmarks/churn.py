@@ -21,11 +21,11 @@ from msgspec.structs import replace
 from support.arguments import argument_parser
 
 from torchbft.cli.run_options import PRESETS
+from torchbft.features.credit.simulator.churn import Churn, Visit
 from torchbft.primitives.incentives import default_tables
 from torchbft.primitives.runspec import LATEST_VERSION, Aggregation, Audit, RunSpec
 from torchbft.primitives.screening import Screening
 from torchbft.protocols.round.ledger import application
-from torchbft.sim.round.churn import Churn, Visit
 from torchbft.sim.round.harness import RoundHarness, simulated_run
 
 FOUNDERS = ("a", "b", "c", "d")

@@ -43,7 +43,14 @@ from torchbft.attacks.adversary import Adversary
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.bench.baselines import simulate
 from torchbft.bench.in_process import train_round
-from torchbft.node.features.jobs import ScoreRequest
+from torchbft.features.audit.simulator.part import Audits
+from torchbft.features.credit.interface import ScoreUpdates
+from torchbft.features.credit.jobs import ScoreRequest
+from torchbft.features.credit.ledger.events import ProbationChanged
+from torchbft.features.credit.ledger.summary import summarize_accounts
+from torchbft.features.credit.simulator.part import Scores
+from torchbft.features.credit.trainer.scorer import UpdateScorer, scoring_batches
+from torchbft.features.scoring.ledger import decode_scores
 from torchbft.node.model_store import ledger_fields
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId
@@ -58,17 +65,12 @@ from torchbft.primitives.runspec import (
     Training,
 )
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round.features.credit.events import ProbationChanged
-from torchbft.protocols.round.features.credit.interface import ScoreUpdates
-from torchbft.protocols.round.features.credit.scores import decode_scores
-from torchbft.protocols.round.features.credit.summary import summarize_accounts
 from torchbft.protocols.round.ledger.assignment import sample_indices
 from torchbft.protocols.round.ledger.events import RoundDecided
 from torchbft.protocols.round.ledger.state import PayloadRef
 from torchbft.protocols.round.roles import interface as rounds
 from torchbft.pytorch.data import Feed, MapStyle, own_positions, private_seed, round_samples
-from torchbft.pytorch.features.extension import task_loss
-from torchbft.pytorch.features.scoring.scorer import UpdateScorer, scoring_batches
+from torchbft.pytorch.extensions.base import task_loss
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.loading.partition import dirichlet_shards
@@ -76,8 +78,6 @@ from torchbft.pytorch.round.attacker import intercept_updates
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate
 from torchbft.pytorch.tasks.digits import Digits
-from torchbft.sim.round.features.audit import Audits
-from torchbft.sim.round.features.credit import Scores
 from torchbft.sim.round.harness import RoundHarness, simulated_run
 from torchbft.tensors.advance import advance
 from torchbft.tensors.pipeline import UpdatePipeline

@@ -40,7 +40,7 @@ from torchbft.attacks.adversary import Adversary
 from torchbft.attacks.gradient.known import StatefulRule
 from torchbft.attacks.oracle import Oracle, create_directory
 from torchbft.bench.baselines import simulate
-from torchbft.bench.rl import simulate_rl
+from torchbft.features.rollouts.bench import simulate_rl
 from torchbft.local.presets import DEMO_SIZES, LORA_DEFAULTS
 from torchbft.primitives import formats
 from torchbft.primitives.runspec import LATEST_VERSION

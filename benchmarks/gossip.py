@@ -45,17 +45,17 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 from torchbft import attacks, robust
-from torchbft.attacks.dissensus import Dissensus
+from torchbft.features.gossip.attacks import Dissensus
+from torchbft.features.gossip.protocol import interface as io
+from torchbft.features.gossip.protocol.messages import Announcement
+from torchbft.features.gossip.protocol.mixing import distance, mixing_weight, pull, trust_factors
+from torchbft.features.gossip.protocol.replica import GossipReplica
+from torchbft.features.gossip.protocol.screen import Losses, Measurement, NeighbourScreen, complete
+from torchbft.features.gossip.protocol.topology import Topology, build_topology
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Aggregation, Gossip
 from torchbft.primitives.screening import Screening
-from torchbft.protocols.gossip import interface as io
-from torchbft.protocols.gossip.messages import Announcement
-from torchbft.protocols.gossip.mixing import distance, mixing_weight, pull, trust_factors
-from torchbft.protocols.gossip.replica import GossipReplica
-from torchbft.protocols.gossip.screen import Losses, Measurement, NeighbourScreen, complete
-from torchbft.protocols.gossip.topology import Topology, build_topology
 from torchbft.pytorch.loading.partition import dirichlet_shards
 from torchbft.pytorch.tasks import get_task
 from torchbft.tensors.compression import get_codec

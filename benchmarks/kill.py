@@ -42,6 +42,7 @@ from torchbft.cometbft.genesis import validator_address
 from torchbft.cometbft.home import HOME_DIRNAME, CometBftHome
 from torchbft.cometbft.privval.signer import PRECOMMIT, STEPS, PrivvalSigner
 from torchbft.cometbft.proto import privval_pb2 as pb
+from torchbft.cometbft.protocol.messages import decode_record
 from torchbft.cometbft.rpc.client import RpcClient, RpcError
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.local.supervisor import Supervisor
@@ -49,7 +50,6 @@ from torchbft.local.swarm import LocalRun, SwarmPlan, create_local_run, read_pee
 from torchbft.primitives import telemetry
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import EngineName
-from torchbft.protocols.cometbft.messages import decode_record
 from torchbft.protocols.pbft.messages import Proposal, Timeout, Vote, decode_vote_record
 from torchbft.protocols.round.ledger.messages import parse
 from torchbft.report.run_view import load_run_view

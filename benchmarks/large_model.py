@@ -10,8 +10,8 @@ and round, without the inner steps and the first rounds.
 ``processes`` runs plain training scripts, each with its own node. A case is MODEL:MEMBERS:CODEC,
 and then optionally ``:K`` to save every K rounds, and ``:disk`` to keep the node's state out of
 memory. ``distilgpt2`` is fine-tuned in full and ``lora`` trains adapters on it; both need the
-``lora`` extra and download the model. MEMBERS may be ``1x2``, for one member that is an FSDP2 job
-of two ranks. Memory is the peak resident set (Linux), including mapped files, in bytes per
+``huggingface`` extra and download the model. MEMBERS may be ``1x2``, for one member that is an
+FSDP2 job of two ranks. Memory is the peak resident set (Linux), with mapped files, in bytes per
 parameter of the whole model. The trainer's is relative to the same loop without torchbft, and the
 node's to a node with a tiny model. A trainer's peak includes freed memory that glibc keeps, unless
 ``MALLOC_MMAP_THRESHOLD_=4194304 MALLOC_TRIM_THRESHOLD_=16777216`` is set. With LoRA, the trainer's

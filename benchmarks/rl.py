@@ -6,8 +6,9 @@
   Byzantine, beside synchronous trusted GRPO on equally many rollouts.
 - ``detection``: the share of forged batches that a learner rejects, early and late in training.
 - ``honest``: the margins of honest workers with each vector width and thread count.
-- ``bfloat16``: the margins of an honest worker on SmolLM2 in bfloat16. Needs the ``lora`` extra.
-- ``cost``: CPU time of verification against that of generation. Needs the ``lora`` extra.
+- ``bfloat16``: the margins of an honest worker on SmolLM2 in bfloat16. Needs the ``huggingface``
+  extra.
+- ``cost``: CPU time of verification against that of generation. Needs the ``huggingface`` extra.
 - ``slow``: throughput with one worker 10 times slower, in the simulator's virtual time.
 
 The attackers in ``reward`` are ``forged_reward`` and ``wrong_model``. A batch's staleness is the
@@ -36,21 +37,21 @@ from msgspec.structs import replace
 from support.arguments import argument_parser
 
 from torchbft import attacks
-from torchbft.bench.rl import RlResult, simulate_rl
-from torchbft.calibration.rollouts import calibrate_rollouts
+from torchbft.features.rollouts import simulator as simulated
+from torchbft.features.rollouts.bench import RlResult, simulate_rl
+from torchbft.features.rollouts.calibration import calibrate_rollouts
+from torchbft.features.rollouts.ledger.events import TicketOutcome
+from torchbft.features.rollouts.ledger.records import Order, Policy, Ticket
+from torchbft.features.rollouts.trainer.batches import Rollouts
+from torchbft.features.rollouts.trainer.sampling import complete
 from torchbft.local.presets import DEMO_SIZES
 from torchbft.primitives import wire
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.rl import Rl
 from torchbft.primitives.runspec import Outer, RunSpec
-from torchbft.protocols.round.features.rollouts.events import TicketOutcome
-from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ticket
-from torchbft.pytorch.features.rl.batches import Rollouts
-from torchbft.pytorch.features.rl.sampling import complete
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import build_model, evaluate, load_task
 from torchbft.pytorch.tasks.rl import Arithmetic
-from torchbft.sim.round.features import rollouts as simulated
 from torchbft.sim.round.harness import RoundHarness
 
 LEARNERS, EVALUATIONS = 4, 10

@@ -11,7 +11,9 @@ spec:
     rules:
       - action: Ignore  # an eviction or a drained node uses up no retry
         onPodConditions: [{type: DisruptionTarget}]
-      - action: FailJob  # a restart cannot fix a wrong setting (2) or a run that has halted (3)
+      # A node that died (1) or a full disk (4) is tried again. A restart cannot fix a wrong
+      # setting (2), or a run that has halted or removed this member (3).
+      - action: FailJob
         onExitCodes: {containerName: member, operator: In, values: [2, 3]}
   template:
     spec:
@@ -27,11 +29,13 @@ spec:
           command:
             - sh
             - -c
-            - python train.py && while torchbft status --alive; do sleep 5; done
-          lifecycle:
-            preStop:
-              exec:
-                command: [torchbft, leave, --keep-seat]
+            - |
+              # Only this shell gets SIGTERM. It stops the script first, and then the node.
+              trap 'kill "$script"; wait "$script"; torchbft leave --keep-seat; exit 143' TERM
+              python train.py & script=$!
+              wait "$script" || exit
+              # The node still serves the final model to slower members.
+              while torchbft status --alive; do sleep 5; done
           startupProbe:  # allows half an hour for loading the model
             exec:
               command: [torchbft, status, --alive]

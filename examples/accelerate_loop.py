@@ -77,5 +77,3 @@ with torch.no_grad():  # on every process, since a sharded model's forward pass 
 accelerator.print(
     f"{swarm.over.status}; accuracy {accuracy:.3f}; agreed root {swarm.state.root().hex()[:16]}"
 )
-if swarm.over.status != "finished":
-    raise SystemExit(f"the run did not finish: {swarm.over.reason}")

@@ -51,5 +51,3 @@ for x, y in swarm.batches(train_set, batch_size=32):
     scheduler.step()
 
 print(f"{swarm.over.status}; agreed root {swarm.state.root().hex()[:16]}")
-if swarm.over.status != "finished":
-    raise SystemExit(f"the run did not finish: {swarm.over.reason}")

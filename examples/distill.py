@@ -21,7 +21,7 @@ from safetensors.torch import load_file, save_model
 from torch import Tensor, nn
 from torch.nn import functional
 
-from torchbft.primitives.errors import TorchbftError
+from torchbft.errors import TorchbftError
 from torchbft.pytorch.task import load_task
 from torchbft.pytorch.textfile import read_text
 

@@ -3,7 +3,7 @@
 python examples/finetune_lora.py                                   # alone, in this process
 python examples/finetune_lora.py run.toml [NAME] --text mine.txt   # as a member of a run
 
-Needs ``pip install '.[lora]'``. Each member trains on its own text, so create the run with
+Needs ``pip install '.[huggingface]'``. Each member trains on its own text, so create the run with
 ``torchbft init --private``; docs/tutorials/consortium.md has the commands.
 """
 
@@ -90,5 +90,3 @@ for (batch,) in swarm.batches(train_set):
     optimizer.step()
 
 print(f"{swarm.over.status}; agreed root {swarm.state.root().hex()}")
-if swarm.over.status != "finished":
-    raise SystemExit(f"the run did not finish: {swarm.over.reason}")

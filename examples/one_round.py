@@ -18,9 +18,9 @@ from dataclasses import dataclass, field
 import torch
 
 from torchbft import robust
+from torchbft.errors import DecodeError
 from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root, sha256
-from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey, verify

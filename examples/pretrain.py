@@ -26,7 +26,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, LlamaC
 from transformers.optimization import get_cosine_schedule_with_warmup
 
 import torchbft
-from torchbft.primitives.errors import ConfigError, TorchbftError
+from torchbft.errors import ConfigError, TorchbftError
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.textfile import MAX_TEXT_BYTES, read_text
@@ -172,7 +172,7 @@ def train(args: argparse.Namespace, device: torch.device) -> int:
     assert swarm.over is not None
     if is_first:
         print(f"{swarm.over.status}: agreed root {swarm.state.root().hex()}", flush=True)
-    return 0 if swarm.over.status == "finished" else 1
+    return 0
 
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:

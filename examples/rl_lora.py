@@ -3,8 +3,8 @@ r"""Reinforcement learning on a Hugging Face model with LoRA: reward the right s
 torchbft up --task examples/rl_lora.py:Sums --peers 2 --workers 1 \
     --rounds 12 --inner-steps 4 --batch-size 4 --max-staleness 1
 
-Needs ``pip install '.[lora]'``. docs/guides/reinforcement-learning.md explains the task, and how to
-run it on several machines.
+Needs ``pip install '.[huggingface]'``. docs/guides/reinforcement-learning.md explains the task,
+and how to run it on several machines.
 """
 
 from __future__ import annotations

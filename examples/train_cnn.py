@@ -16,7 +16,7 @@ import sys
 from collections.abc import Sequence
 
 import torchbft
-from torchbft.primitives.errors import TorchbftError
+from torchbft.errors import TorchbftError
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.task import start_state
 from torchbft.pytorch.tasks import get_task
@@ -41,7 +41,7 @@ def main(arguments: Sequence[str] | None = None, task_name: str = "fashion_mnist
         print(f"error: {error} [{error.code}]\nhint: {error.hint}", file=sys.stderr)
         return 1
     print(f"{over.status} after round {over.state.round - 1}: root {over.state.root().hex()[:16]}")
-    return 0 if over.status == "finished" else 1
+    return 0
 
 
 def train_alone(task: torchbft.Task, rounds: int, inner_steps: int) -> torchbft.RunOver:

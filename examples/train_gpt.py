@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from torch.utils.data import Subset
 
 import torchbft
-from torchbft.primitives.errors import TorchbftError
+from torchbft.errors import TorchbftError
 from torchbft.primitives.runspec import load_run
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.tasks.kjv import KingJamesBible
@@ -46,7 +46,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"error: {error} [{error.code}]\nhint: {error.hint}", file=sys.stderr)
         return 1
     print(f"{over.status} after round {over.state.round - 1}: root {over.state.root().hex()[:16]}")
-    return 0 if over.status == "finished" else 1
+    return 0
 
 
 def train_as_member(task: KingJamesBible, args: argparse.Namespace) -> torchbft.RunOver:

@@ -135,7 +135,6 @@ class CollectiveCluster:
         tensors: Mapping[PeerId, Tensor | None],
         *,
         delays: Mapping[PeerId, float] | None = None,
-        logical_parts: Mapping[PeerId, int] | None = None,
     ) -> None:
         """Have members make a call, each with its own tensor, or None to contribute nothing."""
         for name, tensor in tensors.items():
@@ -150,7 +149,7 @@ class CollectiveCluster:
             for digest, piece in zip(split_leaves(leaves), pieces, strict=True):
                 host.tensors[number, digest] = piece
             valid = tuple(not arithmetic.is_invalid_part(own, piece) for piece in pieces)
-            begin = BeginCall(number, own, leaves, valid, (logical_parts or {}).get(name, 0))
+            begin = BeginCall(number, own, leaves, valid)
             self.cluster.feed(name, begin, (delays or {}).get(name, 0.0))
 
     def _split(self, spec: CallSpec, tensor: Tensor) -> list[Tensor]:

@@ -16,18 +16,24 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
+from torchbft.features.gossip.protocol import interface as io
+from torchbft.features.gossip.protocol.machine import GossipMachine
+from torchbft.features.gossip.protocol.messages import CLOSING, LOG
+from torchbft.features.gossip.protocol.replica import FLOAT32, GossipReplica
+from torchbft.features.gossip.protocol.screen import (
+    Losses,
+    Measurement,
+    Measuring,
+    NeighbourScreen,
+    resume,
+)
+from torchbft.features.gossip.protocol.topology import build_topology
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect, Received
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Gossip
-from torchbft.protocols.gossip import interface as io
-from torchbft.protocols.gossip.machine import GossipMachine
-from torchbft.protocols.gossip.messages import CLOSING, LOG
-from torchbft.protocols.gossip.replica import FLOAT32, GossipReplica
-from torchbft.protocols.gossip.screen import Losses, Measurement, Measuring, NeighbourScreen, resume
-from torchbft.protocols.gossip.topology import build_topology
 from torchbft.sim.runtime.cluster import Cluster, Records
 from torchbft.sim.runtime.faults import HEALTHY
 from torchbft.sim.runtime.network import Network
@@ -98,7 +104,7 @@ class GossipWorld:
             screening_batches=2 if loss else 0,
         )
         model = torch.nn.ParameterList([torch.zeros(size)])
-        self.starts = dict.fromkeys(self.names, AgreedState.initial(model, version=2))
+        self.starts = dict.fromkeys(self.names, AgreedState.initial(model))
         self.seconds = dict.fromkeys(self.names, 0.1)
         self.measuring_seconds = dict.fromkeys(self.names, 0.001)
         self.machines: dict[PeerId, Callable[..., GossipMachine]] = {}

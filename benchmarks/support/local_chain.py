@@ -12,12 +12,12 @@ from threading import Thread
 from eth_keys.datatypes import PrivateKey
 from msgspec.structs import replace
 
-from torchbft.chain.contract import Contract, checksum
+from torchbft.features.chain.contract.client import Contract, checksum
+from torchbft.features.credit.ledger.bridge import Position, Settlement, Signer
 from torchbft.primitives.chain_settings import Chain
 from torchbft.primitives.incentives import Stake
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import LATEST_VERSION, RunSpec, new_member
-from torchbft.protocols.round.features.credit.bridge import Position, Settlement, Signer
 
 CHAIN_ID = 31337
 TOOLS = Path(__file__).resolve().parents[2] / ".tools"

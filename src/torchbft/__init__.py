@@ -2,13 +2,15 @@
 
 Machines of different owners train one model without a central server. Up to f < n/3 of them may be
 Byzantine. Start with ``join`` for a training loop, ``robust`` for the aggregation rules alone, and
-``parallelize`` or ``vote`` for verified inference.
+``parallelize`` or ``vote`` for verified inference. ``docs/reference/python-api.md`` lists the
+public names. All others are private.
 """
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from torchbft._version import __version__
+from torchbft.primitives import features as _features
 
 __all__ = [
     "ClassPrior",
@@ -18,6 +20,7 @@ __all__ = [
     "Task",
     "__version__",
     "all_reduce",
+    "errors",
     "is_judging",
     "join",
     "parallelize",
@@ -32,7 +35,7 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
-    from torchbft import rl, robust
+    from torchbft import errors, rl, robust
     from torchbft.distributed.comm_hook import robust_hook
     from torchbft.distributed.process_group import all_reduce
     from torchbft.inference.receipts.client import verify_receipt
@@ -66,9 +69,18 @@ _LAZY = {
 }
 
 
+def _built_in_features() -> tuple[_features.Feature, ...]:
+    from torchbft.features import BUILT_IN  # every ``import torch`` runs this file
+
+    return BUILT_IN
+
+
+_features.use_table(_built_in_features)
+
+
 def __getattr__(name: str) -> Any:
     """Import the public API, and with it torch, on first use."""
-    if name in ("rl", "robust"):
+    if name in ("errors", "rl", "robust"):
         return import_module(f"torchbft.{name}")
     if name not in _LAZY:
         raise AttributeError(f"module 'torchbft' has no attribute {name!r}")

@@ -3,7 +3,7 @@
 See ``docs/guides/reinforcement-learning.md``.
 """
 
-from torchbft.pytorch.features.rl.grpo import Group, grpo_loss
-from torchbft.pytorch.features.rl.task import Task
+from torchbft.features.rollouts.trainer.grpo import Group, grpo_loss
+from torchbft.features.rollouts.trainer.task import Task
 
 __all__ = ["Group", "Task", "grpo_loss"]

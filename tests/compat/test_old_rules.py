@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
+import torchbft
 from stored_runs import replay_ledger
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.formats import Flag, Format
 from torchbft.primitives.runspec import load_run
 from torchbft.primitives.wire import encode
-from torchbft.protocols import round as round_protocol
 from torchbft.protocols.round.ledger.state import decode_state
 from torchbft.protocols.round.ledger.transition import apply_block
 from torchbft.storage.wal import read_log
@@ -84,8 +84,9 @@ def test_a_stored_ledger_replays_only_under_the_old_rule(stored_run, flag, monke
 
 
 def test_every_flag_of_the_ledger_is_pinned():
-    root = Path(round_protocol.__file__).parent
-    paths = (path for part in ("ledger", "features") for path in (root / part).rglob("*.py"))
+    root = Path(torchbft.__file__).parent
+    parts = re.compile(r"protocols/round/ledger/|features/\w+/(ledger|interface|role)\b")
+    paths = (path for path in root.rglob("*.py") if parts.match(path.relative_to(root).as_posix()))
     read = re.findall(
         r"\b(?:[Ff]ormat|flags|of\(\w+\))\.(\w+)", "".join(map(Path.read_text, paths))
     )

@@ -9,11 +9,12 @@ import pytest
 from safetensors.torch import load_file
 
 from chain_runs import local_chain
+from exporting import export_last_round
 from stored_runs import MEMBERS, resume, starts_nodes, summarize
 from thinning import further
-from torchbft.chain.contract import Contract
-from torchbft.chain.encoding import Deployment
 from torchbft.cli.main import main
+from torchbft.features.chain.contract.client import Contract
+from torchbft.features.chain.contract.encoding import Deployment
 from torchbft.primitives.runspec import dump_run, load_run, parse_run
 from torchbft.pytorch.task import exact_version
 
@@ -56,7 +57,7 @@ def test_transformers_loads_an_export(stored_run, name, path):
     from transformers import AutoModelForCausalLM
 
     directory = stored_run(f"v3-{name}")
-    assert main(["export", str(directory)]) == 0
+    assert main(export_last_round(directory)) == 0
     options = {"device_map": "cpu", "output_loading_info": True}
     _, found = AutoModelForCausalLM.from_pretrained(directory / path, **options)
     assert not any(found.values())

@@ -10,14 +10,15 @@ import pytest
 from msgspec.structs import replace
 
 from checks import raises
+from exporting import export_last_round
 from stored_runs import MEMBERS, resume, starts_nodes, summarize
-from torchbft.cli.continuation.proposal import propose
 from torchbft.cli.main import main
-from torchbft.cli.round_choice import RoundChoice
 from torchbft.inference.rendezvous import RankIdentity
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import load_run
 from torchbft.runfile.weaknesses import known_weaknesses, missing_additions, upgrade_settings
+from torchbft.signing.continuation.proposal import propose
+from torchbft.signing.round_choice import RoundChoice
 from torchbft.verify.parent import checked_start
 from torchbft.verify.run import verify
 from torchbft.verify.signed_ledger import SignedLedger
@@ -57,7 +58,7 @@ def test_a_round_without_a_checkpoint_is_exported_after_pruning(stored_run, caps
     last_root = [root for root in summarize(directory)["roots"] if root][-1]
     for payloads in directory.glob("peers/*/payloads"):
         shutil.rmtree(payloads)
-    command = ["export", str(directory), "--force", "--json"]
+    command = [*export_last_round(directory), "--force", "--json"]
     assert main(command) == 0
     assert json.loads(capsys.readouterr().out)["root"] == last_root
 

@@ -7,6 +7,7 @@ import json
 
 import pytest
 
+from exporting import export_last_round
 from stored_runs import MEMBERS, replay_ledger
 from torchbft.cli.main import main
 from torchbft.primitives.errors import DecodeError
@@ -49,12 +50,12 @@ def test_an_edited_parameter_is_marked_from_its_round_on(stored_run):
 
 def test_an_export_reads_only_the_signed_config_files(stored_run, capsys):
     directory = stored_run("v6-trainer")
-    assert main(["export", str(directory), "--json"]) == 0
+    assert main([*export_last_round(directory), "--json"]) == 0
     unchecked = json.loads(capsys.readouterr().out)["unchecked"]
     assert {text.partition(": ")[2] for text in unchecked} == {"transformers_version"}
     path = directory / "peers/m0/model_config.json"
     path.write_text(path.read_text().replace("transformers_version", "another_setting"))
-    assert main(["export", str(directory), "--force"]) != 0
+    assert main([*export_last_round(directory), "--force"]) != 0
 
 
 @pytest.mark.parametrize("flag", ["budgets_trials", "signs_export_forms"])

@@ -7,6 +7,7 @@ import json
 
 import pytest
 
+from exporting import export_last_round
 from stored_runs import MEMBERS, replay_ledger
 from torchbft.cli.main import main
 from torchbft.primitives.errors import DecodeError
@@ -39,7 +40,7 @@ def test_all_members_have_stored_the_model_that_the_ledger_chose(shared_run):
 
 def test_an_export_has_signed_library_versions(stored_run, capsys):
     directory = stored_run("v7-trainer")
-    assert main(["export", str(directory), "--json"]) == 0
+    assert main([*export_last_round(directory), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["unchecked"] == []
 
 

@@ -5,27 +5,27 @@ import io
 
 import torch
 
-from torchbft.primitives.wire import encode
-from torchbft.protocols.round.features.audit import commitments
-from torchbft.protocols.round.features.audit.records import (
+from torchbft.features.audit.ledger import commitments
+from torchbft.features.audit.ledger.records import (
     AuditSettings,
     AuditState,
     Case,
     Claim,
     Standing,
 )
-from torchbft.protocols.round.features.audit.selection import drawn_member
-from torchbft.protocols.round.features.audit.statements import (
+from torchbft.features.audit.ledger.selection import drawn_member
+from torchbft.features.audit.ledger.statements import (
     AuditAnswer,
     AuditOpening,
     AuditTimeout,
     AuditVerdict,
 )
+from torchbft.features.audit.trainer import snapshots
+from torchbft.features.audit.trainer.bundle import BundleWriter
+from torchbft.features.audit.trainer.evidence import EvidenceHeader
+from torchbft.features.audit.trainer.opening import OpeningHeader, Transcript
+from torchbft.primitives.wire import encode
 from torchbft.protocols.round.ledger.assignment import Slice
-from torchbft.pytorch.features.audit import snapshots
-from torchbft.pytorch.features.audit.bundle import BundleWriter
-from torchbft.pytorch.features.audit.evidence import EvidenceHeader
-from torchbft.pytorch.features.audit.opening import OpeningHeader, Transcript
 
 A, B, C = (bytes([value]) * 32 for value in (1, 2, 3))
 HEAD = (1, A, 0, 7, "a")

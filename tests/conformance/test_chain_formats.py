@@ -5,8 +5,8 @@ import hashlib
 from msgspec.structs import replace
 
 from chain_runs import FOUNDERS, KEYS, local_chain, signed_by
-from torchbft.chain.encoding import Checkpoint, Deployment, artifact
-from torchbft.chain.signatures import SignaturePool
+from torchbft.features.chain.contract.encoding import Checkpoint, Deployment, artifact
+from torchbft.features.chain.contract.signatures import SignaturePool
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import RunSpec, new_member
 from torchbft.primitives.wire import encode

@@ -4,10 +4,10 @@ import hashlib
 
 import pytest
 
+from torchbft.features.rollouts.ledger import records as r
+from torchbft.features.rollouts.ledger.statements import RolloutsMade, RolloutVerdict
+from torchbft.features.rollouts.trainer.sampling import noise_words
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round.features.rollouts import records as r
-from torchbft.protocols.round.features.rollouts.statements import RolloutsMade, RolloutVerdict
-from torchbft.pytorch.features.rl.sampling import noise_words
 from torchbft.tensors.gumbel import gumbel
 
 A, B = bytes([1]) * 32, bytes([2]) * 32

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import vyper
 
-SOURCE = Path(__file__).resolve().parents[2] / "src" / "torchbft" / "chain" / "Settlement.vy"
+SOURCE = Path(__file__).resolve().parents[2] / "src/torchbft/features/chain/contract/Settlement.vy"
 ARTIFACT = SOURCE.with_suffix(".json")
 
 

@@ -12,27 +12,27 @@ import simulated_device
 import torchbft
 from checks import raises
 from device_tasks import CPU, DATA, Classify, Wide, loss_of, small_model, small_run
-from torchbft.bench.audit_trials import SoloMember, audit
+from torchbft.features.audit.bench import SoloMember, audit
+from torchbft.features.audit.trainer import generators
+from torchbft.features.audit.trainer.task_audits import MemberAudits
+from torchbft.features.credit.trainer.scorer import UpdateScorer
+from torchbft.features.rollouts.ledger.records import Order, Policy, Ticket
+from torchbft.features.rollouts.trainer.batches import Rollouts, copy_policy
+from torchbft.features.rollouts.trainer.sampling import complete
 from torchbft.inference.decoding import Continuation, Decoding, Sampling
 from torchbft.inference.models import CharacterModel
 from torchbft.inference.tensor_parallel.sharding import Column, Row
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.runspec import dump_run, parse_run
-from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ticket
 from torchbft.pytorch.data import Feed
-from torchbft.pytorch.features.audit import generators
-from torchbft.pytorch.features.audit.task_audits import MemberAudits
-from torchbft.pytorch.features.rl.batches import Rollouts, copy_policy
-from torchbft.pytorch.features.rl.sampling import complete
-from torchbft.pytorch.features.scoring.scorer import UpdateScorer
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.jobs import JobRunner
-from torchbft.pytorch.pinning.task import pin_task
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.task import build_model
 from torchbft.pytorch.tasks.rl import Characters, SmallTransformer
 from torchbft.pytorch.train import train_with
+from torchbft.signing.task_pin import pin_task
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.update import Update
 

@@ -9,12 +9,12 @@ import torch
 
 from device_tasks import CPU, DATA, loss_of, wide_model
 from judging_node import candidates_of
-from torchbft.protocols.round.features.screening.attempts import Attempt, ScreeningQuestion
+from torchbft.features.screening.ledger.attempts import Attempt, ScreeningQuestion
+from torchbft.features.screening.trainer.approximation import approximate
+from torchbft.features.screening.trainer.judge import UpdateJudge
+from torchbft.features.screening.trainer.slopes import UpdateMatrix
 from torchbft.pytorch.data import Feed
-from torchbft.pytorch.features.extension import JoinedMember
-from torchbft.pytorch.features.screening.approximation import approximate
-from torchbft.pytorch.features.screening.judge import UpdateJudge
-from torchbft.pytorch.features.screening.slopes import UpdateMatrix
+from torchbft.pytorch.extensions.base import JoinedMember
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.client import NodeClient
 from torchbft.pytorch.sharding.box import Box

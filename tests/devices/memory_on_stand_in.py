@@ -22,7 +22,7 @@ from torchbft.calibration.planned_run import (
     planned_run,
     small_blocks,
 )
-from torchbft.calibration.screening_node import ScreeningNode
+from torchbft.features.screening.calibration import ScreeningNode
 from torchbft.integrations import huggingface
 from torchbft.integrations import lightning as lightning_integration
 from torchbft.pytorch.sharding import box

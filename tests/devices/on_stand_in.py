@@ -17,16 +17,16 @@ import torchbft.rl
 from checks import raises
 from device_tasks import CPU, DATA, Classify, loss_of, small_model, small_run
 from judging_node import JudgingNode
-from torchbft.bench.audit_trials import SoloMember
 from torchbft.calibration import device as trial
-from torchbft.calibration.audit import calibrate_audit
 from torchbft.cli.main import main
+from torchbft.features.audit.bench import SoloMember
+from torchbft.features.audit.calibration import calibrate_audit
+from torchbft.features.audit.interface import Duty
+from torchbft.features.audit.trainer.device_settings import device_warnings
+from torchbft.features.audit.trainer.replica import run_to_end
+from torchbft.features.audit.trainer.task_audits import MemberAudits
 from torchbft.primitives.errors import ConfigError, MisuseError
-from torchbft.protocols.round.features.audit.interface import Duty
 from torchbft.pytorch.devices import can_fork
-from torchbft.pytorch.features.audit.device_settings import device_warnings
-from torchbft.pytorch.features.audit.replica import run_to_end
-from torchbft.pytorch.features.audit.task_audits import MemberAudits
 from torchbft.pytorch.joining.inventory import ModelInventory
 from torchbft.pytorch.joining.start_state import materialize_
 from torchbft.pytorch.randomness import RoundRandomness
@@ -213,7 +213,7 @@ def test_settings_that_break_audits_are_named(monkeypatch):
     ],
 )
 def test_a_gpu_task_is_calibrated_against_the_cpu(arguments, reason, tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("torchbft.calibration.audit.available_widths", lambda: ["default"])
+    monkeypatch.setattr("torchbft.features.audit.calibration.available_widths", lambda: ["default"])
     (tmp_path / "task.py").write_text(
         "import torch, device_tasks\n"
         "class Mine(device_tasks.Classify):\n"

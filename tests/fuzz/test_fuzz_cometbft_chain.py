@@ -6,20 +6,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cometbft_chain import ChainBuilder
-from torchbft.primitives.errors import DecodeError
-from torchbft.primitives.evidence import Evidence
-from torchbft.primitives.ids import PeerId
-from torchbft.primitives.keys import SigningKey
-from torchbft.primitives.wire import encode
-from torchbft.protocols.cometbft.checks import Genesis, link_error, record_error
-from torchbft.protocols.cometbft.evidence import (
+from torchbft.cometbft.protocol.checks import Genesis, link_error, record_error
+from torchbft.cometbft.protocol.evidence import (
     CometSignedVote,
     double_vote_evidence,
     duplicate_vote_error,
     find_fork_evidence,
     is_double_vote_proof,
 )
-from torchbft.protocols.cometbft.messages import (
+from torchbft.cometbft.protocol.messages import (
     MAX_RECORD_BYTES,
     ChainRecord,
     CometValidator,
@@ -27,6 +22,11 @@ from torchbft.protocols.cometbft.messages import (
     address_of,
     decode_record,
 )
+from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.evidence import Evidence
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.wire import encode
 
 KEYS = [SigningKey.derive(bytes(32), f"fuzz/{i}") for i in range(4)]
 GENESIS = Genesis(

@@ -11,13 +11,14 @@ from torch import nn
 
 from gossip_faults import closers, counting_world
 from thinning import examples
+from torchbft.features.gossip.protocol import interface as io
+from torchbft.features.gossip.protocol import messages as m
+from torchbft.features.gossip.protocol.replica import FLOAT32, GossipReplica, publish_whole
 from torchbft.primitives.digests import payload_root
 from torchbft.primitives.effects import Received
 from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.runspec import Gossip
-from torchbft.protocols.gossip import interface as io
-from torchbft.protocols.gossip import messages as m
-from torchbft.protocols.gossip.replica import FLOAT32, GossipReplica, publish_whole
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.outer import OuterSGD
 from torchbft.tensors.state import AgreedState
@@ -106,7 +107,7 @@ def config():
 @settings(seeded, max_examples=400)
 @given(
     codec=st.sampled_from(CODECS),
-    version=st.sampled_from([2, 3]),
+    version=st.sampled_from([2, LATEST_VERSION]),
     variant=st.sampled_from([0, 0, 0, 0, 1, 2, 3, 4]),
     scale=st.sampled_from([0.0, 1.0, 3e38, float("inf"), float("nan")]),
     is_delta=st.booleans(),

@@ -13,11 +13,11 @@ from fuzz_judges import (
     scorer_of,
     update_of,
 )
+from torchbft.features.rollouts.ledger.records import RolloutBatch
+from torchbft.features.rollouts.trainer.sampling import complete
+from torchbft.features.scoring.ledger import MAX_SCORE
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError
-from torchbft.protocols.round.features.credit.scores import MAX_SCORE
-from torchbft.protocols.round.features.rollouts.records import RolloutBatch
-from torchbft.pytorch.features.rl.sampling import complete
 
 
 def scores_with(error=None, fails=lambda model: model.scale < 0):

@@ -8,7 +8,7 @@ from torch import nn
 
 from audit_tasks import Plain
 from forged_openings import EDITS, SETTINGS, Factored, Forger, bundle, empty_tensor, forger
-from torchbft.pytorch.features.audit.bundle import read_sections
+from torchbft.features.audit.trainer.bundle import read_sections
 
 seeded = settings(max_examples=30, derandomize=True, database=None)
 every_setting = pytest.mark.parametrize("name", SETTINGS)

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from checks import raises
-from torchbft.cli.admit import with_member
 from torchbft.cli.main import main
 from torchbft.node.invitations.request import parse_request
 from torchbft.primitives.errors import ConfigError
@@ -27,11 +26,12 @@ from torchbft.primitives.telemetry import (
     RunStarted,
     TraceWriter,
 )
+from torchbft.primitives.wording import format_bytes, format_rounds, format_seconds
 from torchbft.report.chart import Series, line_chart, nice_ticks, stacked_bars
-from torchbft.report.formatting import format_bytes, format_rounds, format_seconds
 from torchbft.report.html import render
 from torchbft.report.run_view import load_run_view
 from torchbft.report.terminal import LiveView, render_status, sparkline
+from torchbft.signing.member_entry import with_member
 
 QUICK = settings(
     max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]

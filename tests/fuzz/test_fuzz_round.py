@@ -23,7 +23,7 @@ from torchbft.protocols.round.ledger.validation import check_equivocation, tx_er
 from torchbft.protocols.round.roles import interface as io
 from torchbft.protocols.round.roles.machine import RoundMachine
 
-WORLD = World(4, rounds=9, version=2).start()
+WORLD = World(4, rounds=9).start()
 WORLD.play_round(0)
 WORLD.block(WORLD.rooted("peer-0", 0))
 RAW = msgspec.msgpack.Encoder()

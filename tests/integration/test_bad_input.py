@@ -16,8 +16,8 @@ import torch
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
 from torchbft.primitives.runspec import RunSpec, Training, dump_run, new_member
-from torchbft.pytorch.pinning.task import pin_task
 from torchbft.pytorch.tasks import digits
+from torchbft.signing.task_pin import pin_task
 from torchbft.storage.lock import lock_holder
 from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.wal import AppendLog

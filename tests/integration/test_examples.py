@@ -8,12 +8,12 @@ import shutil
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
 
-from torchbft import Swarm
+from checks import raises
+from torchbft.errors import UnfinishedError
 from torchbft.pytorch.tasks import fashion_mnist
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
@@ -66,12 +66,10 @@ def test_the_plain_loop_learns_alone(run: Callable[..., tuple[str, int]]) -> Non
 
 
 def test_a_run_that_does_not_finish_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Swarm, "batches", lambda *_, **__: ())
-    monkeypatch.setattr(Swarm, "over", SimpleNamespace(status="halted", reason="no quorum"))
+    monkeypatch.setattr("torchbft.pytorch.solo.MAX_VOID_STREAK", 0)
     monkeypatch.setattr(sys, "argv", ["digits_plain_loop.py"])
-    with pytest.raises(SystemExit) as stop:
+    with raises(UnfinishedError, "halted"):
         runpy.run_path(str(EXAMPLES / "digits_plain_loop.py"))
-    assert stop.value.code
 
 
 def test_the_accelerate_loop_learns_alone(run: Callable[..., tuple[str, int]]) -> None:

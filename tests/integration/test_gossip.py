@@ -10,16 +10,16 @@ from msgspec.structs import replace
 
 from report_page import Page
 from torchbft.cli.main import main
+from torchbft.features.gossip.node.host import STARVED
+from torchbft.features.gossip.node.losses import CANDIDATES_FOLDER, NO_LOSS
+from torchbft.features.gossip.protocol.topology import topology_of
 from torchbft.local.attackers import install_attack
 from torchbft.local.outcome import assess_run
 from torchbft.local.supervisor import Supervisor
 from torchbft.local.swarm import SwarmPlan, create_local_run, preload, run_swarm, wait_for_peers
-from torchbft.node.gossip.host import STARVED
-from torchbft.node.gossip.losses import CANDIDATES_FOLDER, NO_LOSS
 from torchbft.node.launch import run_node
 from torchbft.node.telemetry.status import read_status
 from torchbft.primitives.runspec import Gossip, Task, Timing, dump_run
-from torchbft.protocols.gossip.topology import topology_of
 from torchbft.report.run_view import load_run_view
 from torchbft.storage.wal import AppendLog
 from torchbft.verify.run import verify

@@ -21,7 +21,7 @@ from comet_swarm import needs_cometbft
 
 SECONDS = 600.0
 STORED_RUNS = Path(__file__).parents[1] / "compat" / "data"
-COMETBFT = ("torchbft.cometbft", "torchbft.protocols.cometbft", "google.protobuf")
+COMETBFT = ("torchbft.cometbft", "torchbft.cometbft.protocol", "google.protobuf")
 SHORT = ("--rounds", "2", "--inner-steps", "2")
 
 # Every child inherits this, whether it is forked or spawned. It writes at once, because forked
@@ -105,9 +105,24 @@ for (x,) in swarm.batches(torch.utils.data.TensorDataset(torch.randn(64, 4))):
 print(swarm.over.status, *sys.modules)
 """
 NOT_FOR_A_TRAINER = (
-    *("protocols.pbft", "protocols.gossip", "net.effect_loop", "node.driver", "node.context"),
-    *("distributed", "inference", "chain", "cometbft", "sim", "exact", "report", "cli"),
-    *("pytorch.features.audit", "pytorch.features.rl"),
+    *(
+        "protocols.pbft",
+        "features.gossip.protocol",
+        "net.effect_loop",
+        "node.driver",
+        "node.context",
+    ),
+    *(
+        "distributed",
+        "inference",
+        "features.chain.contract",
+        "cometbft",
+        "sim",
+        "exact",
+        "report",
+        "cli",
+    ),
+    *("features.audit.trainer", "features.rollouts.trainer", "features.credit.trainer"),
 )
 
 
@@ -117,7 +132,7 @@ def test_a_default_trainer_loads_no_engine_and_no_optional_product(cli: Recorded
     output = subprocess.check_output(command, cwd=cli.directory, text=True, timeout=SECONDS)
     status, *loaded = output.split()
     assert status == "finished"
-    assert "torchbft.pytorch.features.screening.judge" in loaded
+    assert "torchbft.features.screening.trainer.judge" in loaded
     unwanted = [f"torchbft.{name}" for name in NOT_FOR_A_TRAINER]
     assert all(map(importlib.util.find_spec, unwanted)), "each name is that of a module"
     assert [name for name in unwanted if name in loaded] == []
@@ -137,7 +152,7 @@ def test_an_embedded_member_and_the_views_of_its_run_load_no_cometbft(cli: Recor
     ("command", "host"),
     [
         (("up", "--task", "digits"), "torchbft.node.driver"),
-        (("up", "--task", "digits", "--topology", "ring"), "torchbft.node.gossip.host"),
+        (("up", "--task", "digits", "--topology", "ring"), "torchbft.features.gossip.node.host"),
         (("demo", "--byzantine", "1", "--no-references"), "torchbft.node.driver"),
     ],
     ids=["up", "gossip", "demo"],
@@ -154,7 +169,7 @@ def test_a_local_embedded_run_loads_no_cometbft(
 @needs_cometbft
 def test_the_node_of_a_cometbft_run_loads_it(cli: RecordedCli) -> None:
     cli.join_alone("cometbft")
-    assert "torchbft.node.consensus.cometbft" in cli.modules
+    assert "torchbft.cometbft.node" in cli.modules
     assert cli.cometbft_packages == set(COMETBFT)
 
 
@@ -163,4 +178,4 @@ def test_verifying_a_cometbft_run_loads_it(cli: RecordedCli) -> None:
     with tarfile.open(STORED_RUNS / "cometbft-finished.tar.xz") as archive:
         archive.extractall(cli.directory, filter="tar")
     cli.run("verify", "cometbft-finished")
-    assert "torchbft.protocols.cometbft" in cli.cometbft_packages
+    assert "torchbft.cometbft.protocol" in cli.cometbft_packages

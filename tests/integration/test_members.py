@@ -142,7 +142,7 @@ def test_a_quorum_trains_and_a_member_rejoins_with_the_same_model(
         "gave_up_seat": False,
     }
     code, left = wait_for_result(third)
-    assert (code, left["status"]) == (0, "stopped"), members.stderr("clinic-c")
+    assert (code, left["status"]) == (130, "stopped"), members.stderr("clinic-c")
     peer = members.peer("clinic-c")
     wait_until(lambda: lock_holder(peer, MARKER_NAME) is None, "the stopped node does not exit")
     assert torchbft("leave", members.run_file("clinic-c")) == 2, "it has left already"
@@ -158,7 +158,8 @@ def test_a_quorum_trains_and_a_member_rejoins_with_the_same_model(
         assert verdict.ok, verdict.problems
         assert verdict.convicted == ()
         assert len(verdict.rounds) == ROUNDS
-    assert "error" not in "".join(stderr)
+    errors = [line for text in stderr for line in text.splitlines() if "error" in line]
+    assert [line.split()[-1] for line in errors] == ["[node-stopped]"]
 
 
 def test_one_member_moves_and_the_other_is_replaced(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from torchbft.cli.main import main as run_cli
 from torchbft.net.ports import free_ports
 from torchbft.primitives import telemetry
 from torchbft.primitives.runspec import Timing, dump_run, load_run, new_member
-from torchbft.pytorch.links.ranks import RankClient
+from torchbft.pytorch.links.base import NodeLink
 from torchbft.storage.peer_keys import PeerKeys
 
 pytestmark = [
@@ -111,14 +111,14 @@ def ascend(rank):
 
 
 def die_in_the_third_round(rank):
-    submit = RankClient.submit
+    submit = NodeLink.submit
 
     def submit_or_die(link, round, *rest):
         if (rank, round) == (1, 2):
             os.kill(os.getpid(), signal.SIGKILL)
         submit(link, round, *rest)
 
-    RankClient.submit = submit_or_die
+    NodeLink.submit = submit_or_die
 
 
 def test_members_of_four_world_sizes_survive_an_attacker_and_a_killed_rank(example):

@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from torchbft.cli.invitation import enrolment
 from torchbft.cli.main import main
+from torchbft.features.credit.view import accounts_view
 from torchbft.net.ports import free_ports
 from torchbft.node.telemetry.status import read_status
 from torchbft.primitives.runspec import load_run
 from torchbft.primitives.telemetry import VOTED_OUT
-from torchbft.report.accounts import accounts_view
 from torchbft.report.run_view import load_run_view
+from torchbft.signing.invitation import enrolment
 from warm_python import warm_python
 
 SCRIPT = Path(__file__).with_name("public_member.py")

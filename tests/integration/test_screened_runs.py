@@ -6,10 +6,10 @@ import subprocess
 import pytest
 
 from judging_node import KEEPS_ALL
+from torchbft.features.pacing.role import Pacer
 from torchbft.local.attackers import choose_attackers
 from torchbft.local.demo import run_demo
 from torchbft.local.swarm import SwarmPlan
-from torchbft.protocols.round.features.pacing.role import Pacer
 from torchbft.verify.run import verify
 from warm_python import warm_python
 

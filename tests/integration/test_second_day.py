@@ -107,7 +107,8 @@ def test_the_dashboard_shows_the_sites_and_their_names_as_text(first_day):
 
 def test_the_members_continue_from_the_best_round_with_their_local_tensors(first_day):
     run_file, scripts, before = first_day
-    agreed = continue_all(run_file, [*scripts], "--best", "--rounds", "1")
+    best = ("--best", "--metric", "max:score")
+    agreed = continue_all(run_file, [*scripts], *best, "--rounds", "1")
     assert {(x["parent"]["round"], len(x["signed_by"])) for x in agreed} == {(1, 4)}
     for old, new in zip(before, run_all(run_file, scripts), strict=True):
         assert new["start"] == old["sums"][1]

@@ -1,6 +1,7 @@
 """The systemd unit and the Dockerfile. No service manager or container engine runs here."""
 
 import json
+import os
 import re
 import shutil
 import signal
@@ -9,7 +10,7 @@ import sys
 import time
 from contextlib import chdir, suppress
 from pathlib import Path
-from types import SimpleNamespace
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -17,6 +18,7 @@ import pytest
 from torchbft.cli.main import main
 from torchbft.cli.output import ExitCode
 from torchbft.cometbft.binary import COMETBFT_VERSION
+from torchbft.errors import UnfinishedError
 from torchbft.net.ports import free_ports
 from torchbft.primitives.runspec import load_run
 from torchbft.report.run_view import load_run_view
@@ -110,10 +112,38 @@ def test_kubernetes_gives_up_only_on_exit_codes_that_a_restart_cannot_fix():
             exec(ending, {"train": train, "sys": sys})
         return caught.value.code
 
-    halted = SimpleNamespace(over=SimpleNamespace(status="halted"))
-    assert [exit_code(lambda: load_run(ROOT / "absent.toml")), exit_code(lambda: halted)] == rule[
-        "values"
-    ]
+    def exit_code_after(code):
+        return exit_code(Mock(side_effect=UnfinishedError("ended", code=code)))
+
+    assert SETTINGS["RestartPreventExitStatus"].split() == [f"{code}" for code in rule["values"]]
+    assert exit_code(lambda: load_run(ROOT / "absent.toml")) in rule["values"]
+    for code in ("halted", "voted-out", "too-few-epochs"):
+        assert exit_code_after(code) in rule["values"]
+    for code in ("node-exited", "disk-error", "rank-lost"):
+        assert exit_code_after(code) not in (0, ExitCode.INTERRUPTED, *rule["values"])
     pod = job["template"]["spec"]
     assert rule["containerName"] in [container["name"] for container in pod["containers"]]
     assert pod["restartPolicy"] == "Never"
+
+
+@pytest.mark.parametrize(("is_stopped", "code"), [(True, 143), (False, 4)])
+def test_the_pods_shell_passes_on_sigterm_and_the_scripts_exit_code(tmp_path, is_stopped, code):
+    import yaml
+
+    job = yaml.safe_load((ROOT / "deploy" / "member.kubernetes.yaml").read_text())
+    (container,) = job["spec"]["template"]["spec"]["containers"]
+    programs = {
+        "python": "trap 'echo handled; exit 0' TERM; echo started\n"
+        + ("while :; do sleep 0.05; done" if is_stopped else "exit 4"),
+        "torchbft": 'echo "$1"',
+    }
+    for name, text in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    environment = {"PATH": f"{tmp_path}:{os.defpath}"}
+    shell = subprocess.Popen(container["command"], env=environment, stdout=subprocess.PIPE)
+    assert shell.stdout.readline() == b"started\n"
+    if is_stopped:
+        shell.terminate()
+    printed = shell.communicate(timeout=SECONDS)[0].split()
+    assert (printed, shell.returncode) == ([b"handled", b"leave"] if is_stopped else [], code)

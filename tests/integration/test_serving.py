@@ -17,6 +17,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import torch
 from safetensors.torch import save_file
@@ -32,7 +33,6 @@ from torchbft.pytorch.task import load_task
 from torchbft.storage.peer_keys import PeerKeys
 
 openai = pytest.importorskip("openai")
-psutil = pytest.importorskip("psutil")
 transformers = pytest.importorskip("transformers")
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
 pytestmark += [pytest.mark.filterwarnings("ignore:deprecated")]  # the client's completions
@@ -285,7 +285,7 @@ def test_an_exported_task_is_served_without_optional_packages(tmp_path: Path) ->
         try:
             printed = json.loads("".join(takewhile("}\n".__ne__, server.stdout)) + "}")
             with connect(printed) as client:
-                answer = client.completions.create(model="any", prompt="In the", max_tokens=3)
+                answer = client.completions.create(model="kjv", prompt="In the", max_tokens=3)
                 request = {"model": "kjv", "prompt": "a", "extra_body": {"receipt": True}}
                 verify_receipt(printed["run_file"], request, client.completions.create(**request))
                 descendants = psutil.Process(server.pid).children(recursive=True)

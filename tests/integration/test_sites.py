@@ -10,8 +10,9 @@ from contextlib import suppress
 
 import pytest
 
-from checks import wait_until
+from checks import raises, wait_until
 from torchbft.cli.main import main
+from torchbft.errors import UnfinishedError
 from torchbft.net.ports import free_ports
 from torchbft.storage.lock import is_in_use, lock_holder
 from warm_python import warm_python
@@ -19,7 +20,7 @@ from warm_python import warm_python
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.usefixtures("warm_children")]
 
 SETUP = """
-import signal, time, torch, torchbft
+import signal, time, torch, torchbft, torchbft.errors
 torch.manual_seed(0)
 data = torch.utils.data.TensorDataset(torch.randn(64, 2))
 model = torch.nn.Linear(2, 1)
@@ -38,6 +39,14 @@ swarm = torchbft.join("run.toml", model, optimizer, private=True, name="a")
 swarm.on_round(seen.append)
 """
 LOOP = "for (x,) in swarm.batches(data): train(x)\n"
+REPORTING_LOOP = """
+print(flush=True)
+try:
+    for (x,) in swarm.batches(data): train(x)
+    print(swarm.over.status)
+except torchbft.errors.UnfinishedError as error:
+    print(error.code)
+"""
 STEP_LOOP = """
 while not swarm.over:
     for (x,) in loader:
@@ -67,17 +76,17 @@ def test_sigterm_ends_a_wait_although_the_handler_only_sets_a_flag(folder, monke
     (port,) = free_ports(1)
     monkeypatch.setenv("TORCHBFT_LISTEN", f"127.0.0.1:{port}")
     handler = "signal.signal(signal.SIGTERM, lambda *_: print('handled'))\n"
-    script = SETUP + handler + JOIN + "print(flush=True)\n" + LOOP + "print(swarm.over.status)"
+    script = SETUP + handler + JOIN + REPORTING_LOOP
     job = subprocess.Popen([*warm_python(), "-c", script], stdout=subprocess.PIPE, text=True)
     job.stdout.readline()
     socket.create_connection(("127.0.0.1", port)).close()
     job.terminate()
-    assert job.communicate(timeout=60)[0].split() == ["handled", "stopped"]
+    assert job.communicate(timeout=60)[0].split() == ["handled", "node-stopped"]
 
 
 def test_a_job_is_killed_requeued_left_and_stopped_from_another_host(folder, monkeypatch, capsys):
     def start():
-        script = SETUP + JOIN + "print(flush=True)\n" + LOOP + "print(swarm.over.status)"
+        script = SETUP + JOIN + REPORTING_LOOP
         job = subprocess.Popen([*warm_python(), "-c", script], stdout=subprocess.PIPE, text=True)
         job.stdout.readline()
         return job
@@ -86,7 +95,7 @@ def test_a_job_is_killed_requeued_left_and_stopped_from_another_host(folder, mon
     job = start()
     assert main(["status", "--alive"]) == 0
     os.kill(lock_holder(folder), signal.SIGKILL)
-    job.communicate(timeout=60)
+    assert job.communicate(timeout=60)[0].split() == ["node-exited"]
     wait_until(lambda: not is_in_use(folder, "starting"))
     assert main(["status", "--alive"]) == 1
     capsys.readouterr()
@@ -95,7 +104,7 @@ def test_a_job_is_killed_requeued_left_and_stopped_from_another_host(folder, mon
 
     with monkeypatch.context() as patch:
         patch.setattr("torchbft.storage.lock._recorded_pid", lambda _: None)
-        for command, status in (("leave", "stopped"), ("stop", "finished")):
+        for command, status in (("leave", "node-stopped"), ("stop", "finished")):
             job = start()
             assert main([command]) == 0
             assert job.communicate(timeout=60)[0].split() == [status]
@@ -150,7 +159,9 @@ def test_a_trainer_whose_node_gets_sigterm_saves_its_checkpoint(folder):
         tiny_gpt2(), arguments, train_dataset=SAMPLES, callbacks=[callback]
     )
     try:
-        step = trainer.train().global_step
+        with raises(UnfinishedError, "node-stopped"):
+            trainer.train()
     finally:
         signal.signal(signal.SIGTERM, handler)
+    step = callback.swarm.inner_step
     assert (folder.parents[1] / f"out/checkpoint-{step}/model.safetensors").exists()

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from torchbft.cli.main import main
+from torchbft.features.credit.view import accounts_view
 from torchbft.net.ports import free_ports
-from torchbft.report.accounts import accounts_view
 from torchbft.report.run_view import load_run_view
 from warm_python import warm_python
 
@@ -95,7 +95,7 @@ def test_a_plain_loop_joins_by_stake_earns_after_probation_and_leaves(tmp_path, 
         assert printed(capsys, "stake", run_file, "set", 0, "--name", "e")["done"]
         wait_for(lambda accounts: accounts["e"].status == "left")
         (tmp_path / "stop").touch()
-        assert [member.wait(SECONDS) for member in members] == [0, 0]
+        assert [member.wait(SECONDS) for member in members] == [0, 1], "e's run did not finish"
     finally:
         for name, member in zip("ae", members, strict=True):
             member.kill()

@@ -28,7 +28,7 @@ def _roll_call():
 
 @pytest.mark.parametrize("name", [toy_feature.NAME, "other"])
 def test_the_ledger_applies_its_rules_only_in_a_run_that_enables_it(name):
-    harness = RoundHarness(replace(simulated_run("abcd", rounds=3, version=3), name=name))
+    harness = RoundHarness(replace(simulated_run("abcd", rounds=3), name=name))
     harness.start()
     assert harness.cluster.run(60.0, lambda: len(harness.finished) == 4)
     assert harness.violations() == []
@@ -39,7 +39,7 @@ def test_the_ledger_applies_its_rules_only_in_a_run_that_enables_it(name):
 
 
 def test_its_conflicts_are_validated():
-    run = replace(simulated_run("abcd", rounds=3, version=3), name=toy_feature.NAME)
+    run = replace(simulated_run("abcd", rounds=3), name=toy_feature.NAME)
     with raises(ConfigError, "toy") as caught:
         replace(run, training=replace(run.training, overlap=True)).check()
     assert "the roll call cannot be combined with training.overlap" in str(caught.value)
@@ -54,7 +54,7 @@ def test_the_fuzzer_draws_it():
 
 def test_nodes_host_it_and_the_verifier_follows_it(tmp_path):
     swarm = LocalSwarm(tmp_path / "peers", rounds=3)
-    swarm.run = replace(swarm.run, name=toy_feature.NAME, version=3)
+    swarm.run = replace(swarm.run, name=toy_feature.NAME)
     for name in swarm.names:
         swarm.run = swarm.run.signed(name, swarm.keys[name].identity)
     (tmp_path / "run.toml").write_text(dump_run(swarm.run))

@@ -167,7 +167,7 @@ SITES = """
 import sys, torch, torchbft
 site, unit = sys.argv[1].split(":")
 data = torch.utils.data.TensorDataset(torch.randn(64, 2))
-data.feature_names = ["age", "weight"][:: 1 if site == "north" else -1]
+data.feature_names = ["age", "weight"] if site == "north" else ["age", "weight", "ward"]
 model = torch.nn.Linear(2, 1)
 model.register_buffer("scale", torch.tensor(float(len(site))))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -189,7 +189,7 @@ def test_differences_are_shown_and_each_site_keeps_its_constants(up):
     code, result, err = up(SITES, "--rounds 1 --each north:kg --each east:kg -- {each}")
     assert code == 0, err
     (difference,) = result["differences"]
-    assert 'entry 0 is "age" at north:kg, but "weight" at east:kg' in difference
+    assert "some (1 in all) are at east:kg, but not at north:kg" in difference
     assert result["init_command"].endswith("--local scale")
     assert main(["export", "run", "--name", "peer-2", "--out", "east.safetensors"]) == 0
     assert load_file("east.safetensors")["scale"] == len("east")
@@ -269,6 +269,22 @@ def test_a_missing_metric_is_reported_before_the_second_run(up):
     code, _, err = up(script, "--peers 1 --rounds 1 --alone -- 99")
     assert code == 0, err
     assert err[: err.index(NO_METRIC)].count("starting train.py") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("warm_children")
+@pytest.mark.parametrize(
+    ("old", "new", "ending"),
+    [
+        ("(inputs)", "(inputs * (torch.nan if swarm.round else 1))", (3, "halted")),
+        ("batches(torch.utils.data.TensorDataset(x[:1000], y[:1000]))", "epoch([(x, y)] * 3)",
+         (1, "stopped")),
+    ],
+    ids=["halts", "too few epochs"],
+)  # fmt: skip
+def test_a_run_that_does_not_finish_has_its_result_and_an_error_code(up, old, new, ending):
+    code, result, err = up(LOOP.replace(old, new), "--peers 1 --rounds 3 --inner-steps 2 -- 99")
+    assert (code, result and result["status"]) == ending, err
 
 
 @pytest.mark.slow

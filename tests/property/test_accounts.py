@@ -13,25 +13,26 @@ from credit_runs import NAMES, accounts_of, credit_harness, events_of, staked_ru
 from thinning import further
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
-from torchbft.primitives.effects import Broadcast
-from torchbft.primitives.evidence import Evidence, Fault
-from torchbft.primitives.wire import WIRE_VERSION, decode, encode
-from torchbft.protocols.peer import BlockCommitted, create_application
-from torchbft.protocols.round.features.credit import accounts
-from torchbft.protocols.round.features.credit.bridge import ChainEvent, stake_state
-from torchbft.protocols.round.features.credit.events import RoundRated
-from torchbft.protocols.round.features.credit.interface import Scored
-from torchbft.protocols.round.features.credit.scores import MAX_SCORE, rate_updates
-from torchbft.protocols.round.features.credit.staking import update_stake
-from torchbft.protocols.round.features.credit.statements import (
+from torchbft.features.credit.interface import Scored
+from torchbft.features.credit.ledger import accounts
+from torchbft.features.credit.ledger.bridge import ChainEvent, stake_state
+from torchbft.features.credit.ledger.events import RoundRated
+from torchbft.features.credit.ledger.scores import rate_updates
+from torchbft.features.credit.ledger.staking import update_stake
+from torchbft.features.credit.ledger.statements import (
     DepositVote,
     ScoreReveal,
     ScoreTimeout,
     SeatRequest,
     SetStake,
 )
+from torchbft.features.credit.simulator.part import application_of, funds_violations
+from torchbft.features.scoring.ledger import MAX_SCORE
+from torchbft.primitives.effects import Broadcast
+from torchbft.primitives.evidence import Evidence, Fault
+from torchbft.primitives.wire import WIRE_VERSION, decode, encode
+from torchbft.protocols.peer import BlockCommitted, create_application
 from torchbft.protocols.round.ledger import messages as m
-from torchbft.sim.round.features.credit import application_of, funds_violations
 from torchbft.sim.round.harness import identity_of
 
 KEYS = st.sampled_from([bytes([index]) * 32 for index in range(4)])

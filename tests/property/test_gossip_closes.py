@@ -9,10 +9,10 @@ import pytest
 
 from gossip_faults import closers, counting_world, heartbeat, repeat, vote
 from thinning import further
+from torchbft.features.gossip.protocol import messages as m
+from torchbft.features.gossip.protocol.machine import GossipMachine
+from torchbft.features.gossip.protocol.topology import build_topology
 from torchbft.primitives.runspec import Gossip, Timing
-from torchbft.protocols.gossip import messages as m
-from torchbft.protocols.gossip.machine import GossipMachine
-from torchbft.protocols.gossip.topology import build_topology
 from torchbft.sim.runtime.faults import HEALTHY
 
 GRAPHS = (nx.path_graph, lambda n: nx.star_graph(n - 1), lambda n: nx.barbell_graph(3, n - 6))

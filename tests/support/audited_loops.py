@@ -10,16 +10,16 @@ import msgspec
 import pytest
 
 from paced_link import ScriptedNode
-from torchbft.bench.audit_trials import Presented, load_presented, save_presented
+from torchbft.features.audit.bench import Presented, load_presented, save_presented
+from torchbft.features.audit.interface import AuditResult, AuditTask, Duty
+from torchbft.features.audit.ledger.records import AuditSettings, Opened
+from torchbft.features.audit.storage import JOB_KIND, AuditFiles, AuditJob
+from torchbft.features.audit.trainer.extension import AuditExtension
+from torchbft.features.audit.trainer.trial import trial_subject
 from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root
-from torchbft.protocols.round.features.audit.interface import AuditResult, AuditTask, Duty
-from torchbft.protocols.round.features.audit.records import AuditSettings, Opened
 from torchbft.protocols.round.ledger.assignment import sample_indices
-from torchbft.pytorch.features.audit.extension import AuditExtension
-from torchbft.pytorch.features.audit.trial import trial_subject
 from torchbft.pytorch.links.jobs import JobRunner
-from torchbft.storage.audit_files import JOB_KIND, AuditFiles, AuditJob
 from torchbft.tensors.files.state_file import START_FILE
 
 
@@ -45,6 +45,8 @@ class AuditedNode(ScriptedNode):
         self._folder, self._files, self._is_auditor = folder, AuditFiles(folder), audits
         self.jobs, self.claims, self.verdicts, self.setup = JobRunner(self._done), [], [], {}
         self._links, self._duties = (), None
+
+    compares_setup = True
 
     def announce_setup(self, fingerprints):
         self.setup = dict(fingerprints)

@@ -8,7 +8,7 @@ from eth_keys.datatypes import PrivateKey
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
 
 from support import local_chain
-from torchbft.chain.signatures import SignaturePool
+from torchbft.features.chain.contract.signatures import SignaturePool
 
 KEYS = {name: PrivateKey(name.encode() * 32) for name in "abcdefg"}
 FOUNDERS = {name: KEYS[name] for name in "abcd"}

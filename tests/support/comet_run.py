@@ -6,6 +6,7 @@ import msgspec
 
 from torchbft.cometbft.genesis import chain_id
 from torchbft.cometbft.proto import privval_pb2 as pb
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Data, Ledger, RunSpec, new_member
@@ -23,6 +24,7 @@ def comet_run(**fields: object) -> RunSpec:
     )
     run = RunSpec(
         name="groups",
+        version=LATEST_VERSION,
         seed="22" * 32,
         members=members,
         data=Data(samples=100),

@@ -15,18 +15,14 @@ from typing import Any
 import msgspec
 from nacl import bindings
 
-from torchbft.primitives.abci import Application
-from torchbft.primitives.digests import sha256
-from torchbft.primitives.ids import Height
-from torchbft.primitives.keys import SigningKey
-from torchbft.protocols.cometbft.checks import (
+from torchbft.cometbft.protocol.checks import (
     BLOCK_VERSION,
     Genesis,
     expected_after,
     expected_at_start,
     median_time,
 )
-from torchbft.protocols.cometbft.hashes import (
+from torchbft.cometbft.protocol.hashes import (
     commit_hash,
     data_hash,
     evidence_hash,
@@ -34,7 +30,7 @@ from torchbft.protocols.cometbft.hashes import (
     sign_bytes,
     validators_hash,
 )
-from torchbft.protocols.cometbft.messages import (
+from torchbft.cometbft.protocol.messages import (
     NO_TIME,
     BlockEvidence,
     BlockHeader,
@@ -49,6 +45,10 @@ from torchbft.protocols.cometbft.messages import (
     SignedMsgType,
     Timestamp,
 )
+from torchbft.primitives.abci import Application
+from torchbft.primitives.digests import sha256
+from torchbft.primitives.ids import Height
+from torchbft.primitives.keys import SigningKey
 
 MILLISECOND = 1_000_000
 _ORDER = 2**252 + 27742317777372353535851937790883648493

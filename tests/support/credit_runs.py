@@ -7,12 +7,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from torchbft.features.credit.ledger.summary import summarize_accounts
+from torchbft.features.credit.simulator.part import Scores
 from torchbft.primitives.account_rows import AccountRow
 from torchbft.primitives.chain_settings import Chain
 from torchbft.primitives.incentives import Credit, Stake
 from torchbft.primitives.runspec import LATEST_VERSION, RunSpec
-from torchbft.protocols.round.features.credit.summary import summarize_accounts
-from torchbft.sim.round.features.credit import Scores
 from torchbft.sim.round.harness import RoundHarness, simulated_run
 
 NAMES = ("a", "b", "c", "d")

@@ -16,12 +16,17 @@ def outputs(model):
     return getattr(result, "logits", result)
 
 
+def export_last_round(directory):
+    """Return the command that exports the last signed round, also of a run that was stopped."""
+    return ["export", str(directory), "--round", str(max(signed.read_ledger(directory).rounds))]
+
+
 def pretend_signed(monkeypatch, checkpoint):
     """Make a checkpoint the newest signed one, without a ledger.
 
     So no config is signed, and it gets the checks of a run of version 5.
     """
     state = SimpleNamespace(genesis=SimpleNamespace(format=formats.of(5)))
-    ledger = SimpleNamespace(state=state, model_warnings=lambda number: [])
+    ledger = SimpleNamespace(state=state, is_finished=True, model_warnings=lambda number: [])
     monkeypatch.setattr(signed, "read_ledger", lambda *_: ledger)
     monkeypatch.setattr(signed, "checkpoint_of", lambda *_: checkpoint)

@@ -11,20 +11,21 @@ import torch
 from msgspec.structs import replace
 
 from audit_tasks import Normed, Plain, tiny_run
-from torchbft.bench.audit_trials import Presented, SoloMember
+from torchbft.features.audit.bench import Presented, SoloMember
+from torchbft.features.audit.interface import Duty
+from torchbft.features.audit.ledger import commitments
+from torchbft.features.audit.ledger.bisection import exhaustive_step
+from torchbft.features.audit.ledger.records import Opened
+from torchbft.features.audit.storage import AuditFiles
+from torchbft.features.audit.trainer import carry as carries
+from torchbft.features.audit.trainer import sketches, snapshots
+from torchbft.features.audit.trainer.bundle import BundleWriter, read_sections, read_snapshot
+from torchbft.features.audit.trainer.opening import NotedHeader, OpeningHeader
+from torchbft.features.audit.trainer.replica import run_to_end
+from torchbft.features.audit.trainer.task_audits import MemberAudits
 from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root
-from torchbft.protocols.round.features.audit import commitments
-from torchbft.protocols.round.features.audit.bisection import exhaustive_step
-from torchbft.protocols.round.features.audit.interface import Duty
-from torchbft.protocols.round.features.audit.records import Opened
-from torchbft.pytorch.features.audit import carry as carries
-from torchbft.pytorch.features.audit import sketches, snapshots
-from torchbft.pytorch.features.audit.bundle import BundleWriter, read_sections, read_snapshot
-from torchbft.pytorch.features.audit.opening import NotedHeader, OpeningHeader
-from torchbft.pytorch.features.audit.replica import run_to_end
-from torchbft.pytorch.features.audit.task_audits import MemberAudits
-from torchbft.storage.audit_files import AuditFiles
+from torchbft.primitives.formats import LATEST_VERSION
 
 
 class Fused(Plain):
@@ -82,7 +83,7 @@ class Forger:
     An opening is a list of files: the carry's, and then each state's or the full one.
     """
 
-    def __init__(self, task, settings, version=3):
+    def __init__(self, task, settings, version=LATEST_VERSION):
         self._directory = tempfile.TemporaryDirectory()
         self.folder = Path(self._directory.name)
         run = replace(tiny_run(inner_state="keep", inner_steps=2, **settings), version=version)

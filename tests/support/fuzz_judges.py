@@ -13,29 +13,29 @@ import torchbft
 from audit_tasks import Plain, tiny_run
 from forged_openings import EDITS, SETTINGS, bundle, forger
 from fuzz_input import FLOATS, mutated_message, spliced
-from torchbft.bench.audit_trials import SoloMember
+from torchbft.features.audit.bench import SoloMember
+from torchbft.features.audit.ledger.records import Claim
+from torchbft.features.audit.ledger.statements import AuditOpening
+from torchbft.features.audit.storage import AuditFiles
+from torchbft.features.audit.trainer.evidence import EvidenceHeader, find_fault, read_evidence
+from torchbft.features.audit.trainer.opening import Subject
+from torchbft.features.audit.trainer.replica import run_to_end
+from torchbft.features.credit.trainer.scorer import UpdateScorer
+from torchbft.features.rollouts.ledger.records import Order, Policy, Ticket
+from torchbft.features.rollouts.trainer.batches import Rollouts
+from torchbft.features.rollouts.trainer.sampling import complete
+from torchbft.features.scoring.ledger import MAX_SCORE, encode_scores
 from torchbft.primitives import wire
 from torchbft.primitives.digests import blake3_digest
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import dump_run, new_member
-from torchbft.protocols.round.features.audit.records import Claim
-from torchbft.protocols.round.features.audit.statements import AuditOpening
-from torchbft.protocols.round.features.credit.scores import MAX_SCORE, encode_scores
-from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ticket
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.pytorch.data import Feed
-from torchbft.pytorch.features.audit.evidence import EvidenceHeader, find_fault, read_evidence
-from torchbft.pytorch.features.audit.opening import Subject
-from torchbft.pytorch.features.audit.replica import run_to_end
-from torchbft.pytorch.features.rl.batches import Rollouts
-from torchbft.pytorch.features.rl.sampling import complete
-from torchbft.pytorch.features.scoring.scorer import UpdateScorer
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import build_model
 from torchbft.pytorch.tasks.rl import Characters
-from torchbft.storage.audit_files import AuditFiles
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.files import tensor_file
 from torchbft.tensors.update import Update

@@ -9,49 +9,52 @@ from msgspec.structs import replace
 from credit_runs import staked_run
 from fuzz_input import INTEGERS, fields_of, mutated
 from torchbft.attacks.protocol.byzantine_peer import ByzantinePbftPeer
-from torchbft.primitives.effects import Broadcast
-from torchbft.primitives.errors import DecodeError
-from torchbft.primitives.incentives import Credit, Stake
-from torchbft.primitives.runspec import Audit
-from torchbft.primitives.wire import WIRE_VERSION, decode, encode
-from torchbft.protocols.pbft.messages import decode_finalized
-from torchbft.protocols.peer import TRANSACTION, create_application
-from torchbft.protocols.round.features.audit.statements import (
+from torchbft.features.audit.ledger.statements import (
     AuditProbe,
     AuditReceipt,
     AuditTimeout,
     AuditVerdict,
     Finding,
 )
-from torchbft.protocols.round.features.audit.summary import summarize
-from torchbft.protocols.round.features.credit.bridge import next_chain_event
-from torchbft.protocols.round.features.credit.claims import sign_claim
-from torchbft.protocols.round.features.credit.records import (
+from torchbft.features.audit.ledger.summary import summarize
+from torchbft.features.audit.simulator.part import Audits
+from torchbft.features.credit.ledger.bridge import next_chain_event
+from torchbft.features.credit.ledger.claims import sign_claim
+from torchbft.features.credit.ledger.records import (
     MAX_CLAIM_BYTES,
     ChainEvent,
     StakeSettings,
 )
-from torchbft.protocols.round.features.credit.statements import (
+from torchbft.features.credit.ledger.statements import (
     DepositVote,
     ScoreTimeout,
     SeatRequest,
     SetStake,
 )
-from torchbft.protocols.round.features.credit.summary import summarize_accounts
-from torchbft.protocols.round.features.pacing.statements import Pace
-from torchbft.protocols.round.features.rollouts.records import Finding as RolloutFinding
-from torchbft.protocols.round.features.rollouts.statements import RolloutVerdict
+from torchbft.features.credit.ledger.summary import summarize_accounts
+from torchbft.features.credit.simulator.part import application_of, funds_violations
+from torchbft.features.pacing.ledger.statements import Pace
+from torchbft.features.rollouts.ledger.records import Finding as RolloutFinding
+from torchbft.features.rollouts.ledger.statements import RolloutVerdict
+from torchbft.features.rollouts.simulator import rollout_run
+from torchbft.primitives.effects import Broadcast
+from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.formats import LATEST_VERSION
+from torchbft.primitives.incentives import Credit, Stake
+from torchbft.primitives.runspec import Audit
+from torchbft.primitives.wire import WIRE_VERSION, decode, encode
+from torchbft.protocols.pbft.messages import decode_finalized
+from torchbft.protocols.peer import TRANSACTION, create_application
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.changes import Admit, Move
 from torchbft.protocols.round.ledger.state import decode_state, feature
 from torchbft.protocols.round.ledger.transition import apply_block
 from torchbft.sim.round.adversaries import ByzantineWrapper
-from torchbft.sim.round.features.audit import Audits
-from torchbft.sim.round.features.credit import application_of, funds_violations
-from torchbft.sim.round.features.rollouts import rollout_run
 from torchbft.sim.round.harness import RoundHarness, certificate_of, identity_of, key_of
 
 RUNS = ("exact", "tolerance", "chain", "pace", "rollouts")
+VERSIONS = (LATEST_VERSION, 2)
+"""The latest, and the first that has these features."""
 WORDS = (*get_args(Finding), *get_args(RolloutFinding), "stake", "pool", "slash", "127.0.0.1")
 HEADER_FIELDS, ROUNDS, ADDRESS = 6, 3, b"n" * 20
 CORE = (m.Ready, m.Commitment, m.Reveal, m.Attestation, m.WindowTimeout, m.RootCertificate)
@@ -162,7 +165,7 @@ def check_state(state):
 
 def transition(c):
     """Forge statements of any members in some blocks of a run, and apply the rest of it."""
-    name, version = c.pick(RUNS), c.pick((3, 2))
+    name, version = c.pick(RUNS), c.pick(VERSIONS)
     run, blocks = run_of(name, version), history(name, version)
     start, outcome = c.below(len(blocks)), "rejected"
     state = blocks[start][0]
@@ -209,7 +212,7 @@ class Forging(ByzantineWrapper):
 
 def roles(c):
     """Run complete peers beside one that forges. The others must finish, and blame only that."""
-    name, version = c.pick(RUNS), c.pick((3, 2))
+    name, version = c.pick(RUNS), c.pick(VERSIONS)
     forger = "l3" if name == "rollouts" else "d"
     harness = harness_of(name, version, byzantine={forger: lambda *args: Forging(c, *args)})
     play(harness)

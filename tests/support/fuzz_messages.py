@@ -28,17 +28,23 @@ from chain_runs import FOUNDERS, signed_by
 from fuzz_input import mutated, mutated_message, spliced
 from fuzz_ledger import history, run_of
 from receipt_ranks import claim_of, signer_of
-from torchbft.chain.encoding import Deployment
-from torchbft.chain.signatures import (
+from torchbft.distributed import mailbox as mail
+from torchbft.distributed.object_decoder import decode_object
+from torchbft.features.chain.contract.encoding import Deployment
+from torchbft.features.chain.contract.signatures import (
     CheckpointVotes,
     SignaturePool,
     find_conflicts,
     newest_certified,
 )
-from torchbft.cli.invitation.enrolment import InviterLink
-from torchbft.cli.invitation.founding import FoundingHandler
-from torchbft.distributed import mailbox as mail
-from torchbft.distributed.object_decoder import decode_object
+from torchbft.features.credit.ledger import staking
+from torchbft.features.credit.ledger.bridge import settlement
+from torchbft.features.credit.ledger.claims import sign_claim
+from torchbft.features.credit.ledger.records import SeatClaim
+from torchbft.features.credit.ledger.statements import SeatRequest
+from torchbft.features.credit.node.stake import StakeService
+from torchbft.features.credit.simulator.part import application_of
+from torchbft.features.credit.storage import load_orders
 from torchbft.inference.decoding import Continuation, Sampling
 from torchbft.inference.models import CharacterModel, Served
 from torchbft.inference.receipts.collection import SignatureReply
@@ -53,11 +59,10 @@ from torchbft.net.framing import frame
 from torchbft.net.metering import Meter
 from torchbft.net.tls import server_context
 from torchbft.node.differences import AnnouncedLists, AnnouncedModel, DifferenceWatch
-from torchbft.node.features.stake import StakeService
 from torchbft.node.fingerprints import Fingerprint, Fingerprints
 from torchbft.node.invitations import token as tokens
 from torchbft.node.invitations.handler import PROOF_DOMAIN, Query, Rejection, RunOffer
-from torchbft.node.invitations.records import Invitation, InvitationStore, format_time
+from torchbft.node.invitations.records import Invitation, InvitationStore
 from torchbft.node.invitations.request import REQUEST_DOMAIN, JoinRequest, sign_request
 from torchbft.node.model_store import ModelStore
 from torchbft.node.state_sync.protocol import StateOffered, StateSyncProtocol, StateWanted
@@ -76,17 +81,13 @@ from torchbft.primitives.runspec import (
     voted_body,
 )
 from torchbft.primitives.site_lists import SiteList
-from torchbft.protocols.round.features.credit import staking
-from torchbft.protocols.round.features.credit.bridge import settlement
-from torchbft.protocols.round.features.credit.claims import sign_claim
-from torchbft.protocols.round.features.credit.records import SeatClaim
-from torchbft.protocols.round.features.credit.statements import SeatRequest
+from torchbft.primitives.wording import format_time
 from torchbft.protocols.round.ledger.membership.succession import next_members
 from torchbft.protocols.round.ledger.state import GenesisConfig, genesis_state
-from torchbft.sim.round.features.credit import application_of
+from torchbft.signing.invitation.enrolment import InviterLink
+from torchbft.signing.invitation.founding import FoundingHandler
 from torchbft.sim.round.harness import identity_of, key_of, simulated_run
 from torchbft.storage.payloads import PayloadStore
-from torchbft.storage.stake_orders import load_orders
 from torchbft.tensors.files.state_file import encode_layout
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
@@ -97,7 +98,7 @@ WORDS = ("data", "model", "gathering", "signing", "running", "127.0.0.1", "::1",
 
 HOST, GUEST = identity_of("a"), identity_of("b")
 INVITER = new_member("a", HOST, key_of("a"), host="127.0.0.1", port=23000)
-DRAFT = replace(simulated_run("a", rounds=1, version=3), members=(INVITER,))
+DRAFT = replace(simulated_run("a", rounds=1), members=(INVITER,))
 INVITATION = Invitation(
     host="127.0.0.1", port=23000, name="", expires=2**32, nonce="0" * 64, seed=DRAFT.seed
 )
@@ -191,7 +192,7 @@ def guest(c):
 
 @cache
 def public_run():
-    run = replace(simulated_run("abcd", rounds=8, version=3), audit=Audit(rate=0.1))
+    run = replace(simulated_run("abcd", rounds=8), audit=Audit(rate=0.1))
     run = replace(run, **default_tables(credit=True, stake=True, public=True))
     return run, genesis_state(GenesisConfig.from_run(run))
 
@@ -292,7 +293,7 @@ def mutated_state(data, c):
 
 def state_sync(c):
     """Whatever a holder offers and serves, only the signed state is adopted."""
-    version = c.pick((3, 2, 1))
+    version = c.pick((LATEST_VERSION, 2, 1))
     start, signed = signed_state(version, c.rarely())
     run, data = simulated_run("ab", rounds=2, version=version), mutated_state(signed.encode(), c)
     with tempfile.TemporaryDirectory() as folder:
@@ -321,12 +322,12 @@ def fingerprints(c):
 
 @cache
 def layout_of(width):
-    return AgreedState.initial(torch.nn.Linear(2, width), version=LATEST_VERSION).layout
+    return AgreedState.initial(torch.nn.Linear(2, width)).layout
 
 
 def differences(c):
     """Whatever a peer says of its model and its lists is shown as one line of text."""
-    watch = DifferenceWatch(simulated_run("ab", rounds=1, version=LATEST_VERSION), Mock())
+    watch = DifferenceWatch(simulated_run("ab", rounds=1), Mock())
     watch.announce_model(layout_of(1))
     watch._lists = (SiteList.of("declared", "unit", ['"kg"']),)
     model = AnnouncedModel(bytes(32), encode_layout(layout_of(2)))

@@ -3,9 +3,9 @@
 import torch
 from simulations.gossip_world import GossipWorld
 
+from torchbft.features.gossip.protocol import interface as io
+from torchbft.features.gossip.protocol import messages as m
 from torchbft.primitives.effects import Received
-from torchbft.protocols.gossip import interface as io
-from torchbft.protocols.gossip import messages as m
 
 
 def counting_world(settings, members, **options):

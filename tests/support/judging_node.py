@@ -5,7 +5,7 @@ from dataclasses import replace
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
-from torchbft.pytorch.features.screening.in_process import InProcessScreening
+from torchbft.features.screening.in_process import InProcessScreening
 from torchbft.pytorch.solo import SoloNode
 from torchbft.tensors.advance import LedgerFields
 from torchbft.tensors.aggregation import get as get_rule

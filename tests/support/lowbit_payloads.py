@@ -40,7 +40,7 @@ def _model() -> nn.Module:
     return model
 
 
-STATE = AgreedState.initial(_model(), version=2)
+STATE = AgreedState.initial(_model())
 LAYOUTS = (
     STATE.layout,
     STATE.layout.select(set(STATE.layout.specs) - {"0.bias", "1.weight"}),

@@ -11,13 +11,13 @@ from itertools import combinations, permutations
 
 from msgspec.structs import replace
 
+from torchbft.features.credit.ledger import deposits, staking
+from torchbft.features.credit.ledger.accounts import Account, Accounts
+from torchbft.features.credit.ledger.records import Newcomer
 from torchbft.primitives.chain_settings import Chain
 from torchbft.primitives.incentives import Stake
 from torchbft.primitives.runspec import LATEST_VERSION, Aggregation
 from torchbft.protocols.peer import create_application
-from torchbft.protocols.round.features.credit import deposits, staking
-from torchbft.protocols.round.features.credit.accounts import Account, Accounts
-from torchbft.protocols.round.features.credit.records import Newcomer
 from torchbft.protocols.round.ledger.changes import Remove, Replace
 from torchbft.protocols.round.ledger.membership import succession
 from torchbft.protocols.round.ledger.state import Guest, Guests, LedgerMember, with_extension

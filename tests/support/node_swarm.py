@@ -31,6 +31,7 @@ from torchbft.node.ipc import (
 )
 from torchbft.primitives import telemetry
 from torchbft.primitives.errors import HaltError
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import (
     Aggregation,
@@ -64,10 +65,10 @@ Payload = Callable[[PeerId, int], bytes]
 
 
 @cache
-def initial_state() -> AgreedState:
+def initial_state(version: int = LATEST_VERSION) -> AgreedState:
     """Return the start state. Cached, because trainer threads share torch's random generator."""
     torch.manual_seed(5)
-    return AgreedState.initial(nn.Linear(3, 2))
+    return AgreedState.initial(nn.Linear(3, 2), version=version)
 
 
 def update(value: float, size: int = 8) -> bytes:
@@ -136,7 +137,7 @@ class LocalSwarm:
         ledger: Ledger = EMBEDDED,
         limit: float = LIMIT,
         timing: Timing = TIMING,
-        version: int = 1,
+        version: int = LATEST_VERSION,
     ) -> None:
         self.limit = limit
         names = [PeerId(f"peer-{letter}") for letter in "abcdefg"[:count]]
@@ -161,7 +162,7 @@ class LocalSwarm:
             training=Training(rounds=rounds, inner_steps=1),
             aggregation=Aggregation(rule="trimmed_mean" if count > 3 else "mean"),
             data=Data(mode="private"),
-            task=Task(start_root=initial_state().root().hex()),
+            task=Task(start_root=initial_state(version).root().hex()),
             timing=timing,
             ledger=ledger,
         )
@@ -202,7 +203,9 @@ class LocalSwarm:
             metrics_port=metrics_port,
         )
         self.hosts[name] = host
-        self.trainees[name] = Trainee(name, theirs, payload, initial or initial_state())
+        self.trainees[name] = Trainee(
+            name, theirs, payload, initial or initial_state(self.run.version)
+        )
         self.tasks[name] = asyncio.get_running_loop().create_task(self._run(host, ours))
         self.trainees[name].start()
         return host

@@ -7,12 +7,12 @@ from dataclasses import replace
 from typing import Any
 
 from torchbft.primitives.runspec import RunSpec
-from torchbft.pytorch.links.base import RoundPlan, RoundStart, RunOver
+from torchbft.pytorch.links.base import RoundPlan, RoundStart, RunOver, Signals
 from torchbft.pytorch.solo import SoloNode
 
 
 class ScriptedNode(SoloNode):
-    """Implements ``PacedLink``.
+    """A node for overlap and unequal steps, whose signals follow a script.
 
     Args:
         steps: The steps of some rounds; the others are full.
@@ -53,10 +53,10 @@ class ScriptedNode(SoloNode):
         self._taken = 0
         super().submit(*arguments)
 
-    def signals(self) -> tuple[bool, int]:
+    def signals(self) -> Signals:
         self._taken += 1
         is_cut = self._taken == self._cut.get(self._round)
-        return self._taken >= self._delay, self._round if is_cut else -1
+        return Signals(self._taken >= self._delay, self._round if is_cut else -1)
 
     def give_up(self, round: int, steps: int) -> None:
         self._taken = 0

@@ -47,7 +47,7 @@ class RoundDriver:
         self.optimizer = (make_optimizer or self.make_optimizer)(self.model.parameters())
         options = {"start": self.initial, "residual_folder": self.folder}
         self.work = LocalRound(self.model, [self.optimizer], (), self.run, **options)
-        self.work.restore()
+        self.work.feedback.restore()
         self.work.resume(self.state)
 
     def begin(self):

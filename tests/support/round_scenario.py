@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from torchbft.attacks.protocol.byzantine_peer import ByzantinePbftPeer
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Broadcast
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Ledger, Timing
 from torchbft.protocols.pbft.messages import decode_finalized
@@ -116,7 +117,12 @@ class Scenario(RoundHarness):
     """
 
     def __init__(
-        self, *scripts: Script, rounds: int = 4, version: int = 1, m_min: int = 0, seed: int = 0
+        self,
+        *scripts: Script,
+        rounds: int = 4,
+        version: int = LATEST_VERSION,
+        m_min: int = 0,
+        seed: int = 0,
     ) -> None:
         self.scripts = {PeerId(f"peer-{i}"): script for i, script in enumerate(scripts)}
         ledger = Ledger(proposal_wait=0.05, view_timeout=0.2)

@@ -6,6 +6,10 @@ The methods that return a transaction are named after its slot: ``open`` signs a
 
 from __future__ import annotations
 
+from msgspec.structs import asdict
+
+from torchbft.features.configuration.ledger.rules import ConfigurationSettings
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import VOTED_DOMAIN, voted_body
 from torchbft.primitives.wire import WIRE_VERSION, encode
@@ -13,6 +17,7 @@ from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.changes import Admit, Change, Rotate
 from torchbft.protocols.round.ledger.messages import SIGN_DOMAIN, PayloadStatus, sign
 from torchbft.protocols.round.ledger.state import (
+    FeaturedGenesis,
     GenesisConfig,
     LedgerState,
     MemberConfig,
@@ -34,7 +39,8 @@ class World:
         *,
         rounds: int = 8,
         f: int | None = None,
-        version: int = 1,
+        version: int = LATEST_VERSION,
+        features: tuple[object, ...] = (),
         **genesis: object,
     ):
         self.names = tuple(sorted(f"peer-{i}" for i in range(n)))
@@ -58,6 +64,10 @@ class World:
             "assigned": True,
         }
         self.genesis = GenesisConfig(**{**fields, **genesis}).with_version(version)
+        if self.genesis.format.signs_configuration:  # which no run file can switch off
+            features = (ConfigurationSettings(), *features)
+        if features:
+            self.genesis = FeaturedGenesis(**asdict(self.genesis), features=features)
         self.state: LedgerState = genesis_state(self.genesis)
         self.events: list[object] = []
 

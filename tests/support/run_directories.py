@@ -20,9 +20,9 @@ from torchbft.attacks import registry
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.cometbft.genesis import chain_genesis
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
-from torchbft.node.model_store import START
 from torchbft.primitives.digests import payload_root, sha256
 from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Data, Ledger, RunSpec, Task, Training, dump_run, new_member
@@ -48,6 +48,7 @@ from torchbft.sim.runtime.network import Network, NetworkConditions
 from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.wal import AppendLog
 from torchbft.tensors.advance import advance
+from torchbft.tensors.files.state_file import START_FILE
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
@@ -72,6 +73,7 @@ def make_spec(names: tuple[str, ...] = NAMES, *, rounds: int = 20, signers: int 
     voting = {name: SigningKey.derive(bytes(32), name + "/voting") for name in names}
     spec = RunSpec(
         name="digits",
+        version=LATEST_VERSION,
         seed="11" * 32,
         members=tuple(new_member(name, keys[name], voting[name]) for name in sorted(names)),
         training=Training(rounds=rounds, inner_steps=20),
@@ -181,14 +183,16 @@ class SimulatedRun:
             them in this engine's format.
         away: If positive, the fourth peer is honest, joins after this many rounds, and fetches
             the agreed state.
+        version: The format version.
     """
 
     def __init__(
         self, rounds: int = 3, *, nan_rounds: tuple[int, ...] = (), attack: str = "", seed: int = 1,
-        engine: str = "embedded", away: int = 0,
+        engine: str = "embedded", away: int = 0, version: int = LATEST_VERSION,
     ) -> None:  # fmt: skip
         self.nan_rounds = nan_rounds
         self.away = away
+        self.version = version
         self.held: dict[str, set[bytes]] = {name: set() for name in VERIFIED}
         self.copies: list[AgreedState] = []
         self.engine = engine
@@ -199,7 +203,7 @@ class SimulatedRun:
         model = torch.nn.Sequential(torch.nn.Linear(5, 4), torch.nn.BatchNorm1d(4))
         self.spec = self._spec(rounds, model)
         self.recipe = UpdatePipeline.from_run(self.spec)
-        self.start = AgreedState.initial(model, rule=self.recipe.rule)
+        self.start = AgreedState.initial(model, rule=self.recipe.rule, version=version)
         self.states = dict.fromkeys(VERIFIED, self.start)
         self.payloads: dict[bytes, bytes] = {}
         self.rounds: dict[bytes, int] = {}
@@ -213,6 +217,7 @@ class SimulatedRun:
     def _spec(self, rounds: int, model: torch.nn.Module) -> RunSpec:
         spec = RunSpec(
             name="tiny",
+            version=self.version,
             seed="22" * 32,
             members=tuple(
                 new_member(n, self.keys[n], self.voting[n], port=7000 + 10 * i)
@@ -222,7 +227,8 @@ class SimulatedRun:
             training=Training(rounds=rounds, inner_steps=2, batch_size=4),
             data=Data(samples=64),
         )
-        start = AgreedState.initial(model, rule=UpdatePipeline.from_run(spec).rule)
+        rule = UpdatePipeline.from_run(spec).rule
+        start = AgreedState.initial(model, rule=rule, version=self.version)
         spec = msgspec.structs.replace(spec, task=Task(start_root=start.root().hex()))
         for name in VERIFIED[:3]:
             spec = spec.signed(name, self.keys[name])
@@ -327,7 +333,7 @@ class SimulatedRun:
                 written.close()
             if self.engine == "cometbft":
                 self._replace_logs_with_chain(directory)
-            self.start.save(directory / START)
+            self.start.save(directory / START_FILE)
             for root in self.held[name]:
                 payload = self.payloads[root]
                 path = directory / "payloads" / str(self.rounds[root]) / root.hex()

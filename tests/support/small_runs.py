@@ -1,5 +1,6 @@
 """The settings of small runs, for tests that start no node."""
 
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import RunSpec, Training, new_member
 
@@ -34,4 +35,5 @@ def voting_key(name):
 def run_among(names, *, identity=identity_key, voting=voting_key, seed="07" * 32, **fields):
     """Return an unsigned run of these members, whose keys follow from their names."""
     members = tuple(new_member(name, identity(name), voting(name)) for name in names)
+    fields.setdefault("version", LATEST_VERSION)
     return RunSpec(name="test", seed=seed, members=members, **fields)

@@ -16,7 +16,7 @@ from torchbft.protocols.round.ledger import rules
 from torchbft.protocols.round.ledger.messages import Statement
 from torchbft.protocols.round.ledger.state import extension, with_extension
 from torchbft.protocols.round.roles.feature_role import FeatureRole
-from torchbft.pytorch.features.extension import TrainerExtension
+from torchbft.pytorch.extensions.base import TrainerExtension
 from torchbft.sim.round.harness import FeaturePart
 from torchbft.verify.feature_log import FeatureLog
 

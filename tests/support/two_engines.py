@@ -49,12 +49,14 @@ class Script:
     """Generates random steps from the ledger state, deterministically for a seed.
 
     The steps include absent and Byzantine members, duplicates, garbage, early and late statements,
-    and crashes.
+    and crashes. Only the last member signs twice, since a run halts after more than f convictions.
     """
 
     def __init__(self, world: World, seed: int) -> None:
         self._world, self._random = world, random.Random(seed)
         self._history: list[bytes] = []
+        self._byzantine = world.names[-1]
+        self._attestations: dict[tuple[str, int], bytes] = {}
 
     def step(self, state: LedgerState) -> Step:
         self._world.state = state
@@ -96,7 +98,7 @@ class Script:
         who = self._some(names)
         items = [say(name, number) for name in who]
         if self._random.random() < 0.1:
-            items.append(say(self._author(), number, b"other"))
+            items.append(say(self._byzantine, number, b"other"))
         if self._random.random() < 0.7:
             here = {slot.author for slot in state.current.of_kind(kind)} | set(who)
             listed = tuple(sorted(here))
@@ -106,7 +108,8 @@ class Script:
     def _attest(self, name: str, number: int) -> bytes:
         odd = (PayloadStatus.MISSING, PayloadStatus.MALFORMED, PayloadStatus.NONE)
         but = {self._author(): self._random.choice(odd)} if self._random.random() < 0.2 else {}
-        return self._world.attest(name, number, but)
+        tx = self._world.attest(name, number, but)
+        return tx if name == self._byzantine else self._attestations.setdefault((name, number), tx)
 
     def _noise(self, state: LedgerState) -> list[bytes]:
         world, number, author = self._world, state.current.number, self._author()

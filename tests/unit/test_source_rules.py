@@ -23,8 +23,23 @@ FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 MAX_FUNCTION_LINES = 90
 MAX_FILE_LINES = 800
 MAX_METHODS = 36
-PROTOCOLS = ("protocols/", "distributed/allreduce/", "inference/redundancy/")
-SANS_IO = ("primitives/", "tensors/", "inference/verification/", "attacks/", "sim/", *PROTOCOLS)
+
+
+def feature_parts(*parts):
+    """Return the files of these parts, in all features."""
+    pattern = re.compile(rf"features/\w+/({'|'.join(parts)})\b")
+    return tuple(filter(pattern.match, TEXTS))
+
+
+PROTOCOLS = (
+    *("protocols/", "cometbft/protocol/", "distributed/allreduce/", "inference/redundancy/"),
+    *feature_parts("ledger", "interface", "role", "protocol"),
+)
+SANS_IO = (
+    *("primitives/", "tensors/", "inference/verification/", "attacks/", "sim/", *PROTOCOLS),
+    *feature_parts("attacks", "simulator"),
+)
+TRAINER = ("pytorch/", "integrations/", *feature_parts("trainer", "in_process"))
 PINNED = tuple(f"pytorch/tasks/{name}.py" for name in ("digits", "fashion_mnist", "kjv", "lora"))
 """Signed runs pin the hashes of these files, so they cannot be edited."""
 
@@ -253,19 +268,17 @@ def test_toml_is_parsed_in_one_place():
     assert files_matching("tomllib") == ["primitives/toml.py"]
 
 
-def test_only_the_client_asks_what_a_link_offers():
+def test_nothing_asks_what_a_link_offers():
     probe = r"(isinstance|getattr|hasattr)\([\w.]*(link|node),"
     # ``connect`` only recognizes the links that it has created.
-    expected = ["pytorch/links/client.py", "pytorch/links/connect.py"]
-    assert files_matching(probe, only=("pytorch/", "integrations/")) == expected
+    assert files_matching(probe, only=TRAINER) == ["pytorch/links/connect.py"]
 
 
 def test_one_module_hooks_the_scripts_optimizers():
     hooking = r"register_step_(pre|post)_hook|\._optimizer_step_(pre|post)_hooks"
-    only = ("pytorch/", "integrations/")
-    assert files_matching(hooking, only) == ["pytorch/round/step_hooks.py"]
+    assert files_matching(hooking, TRAINER) == ["pytorch/round/step_hooks.py"]
     global_hook = r"register_optimizer_step_(pre|post)_hook"
-    assert files_matching(global_hook) == ["pytorch/features/scoring/loss_call.py"]
+    assert files_matching(global_hook) == ["features/scoring/trainer/loss_call.py"]
 
 
 def test_nothing_scans_the_heap():
@@ -281,6 +294,7 @@ def test_the_fault_bound_is_computed_in_one_place():
 def test_protocol_tests_use_virtual_time():
     directories = ("unit/protocols", "unit/sim", "unit/attacks", "property", "conformance")
     paths = [path for name in directories for path in (ROOT / "tests" / name).rglob("*.py")]
+    paths += ROOT.glob("tests/unit/features/*/test_*.py")  # those of other parts lie deeper
     assert paths
     assert [path for path in paths if re.search(r"(time|asyncio)\.sleep\(", path.read_text())] == []
 

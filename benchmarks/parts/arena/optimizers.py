@@ -13,8 +13,8 @@ from torch import Tensor
 
 from parts.arena.view import View, unit, without
 from parts.arena.workloads import Batch
+from torchbft.features.screening.trainer import evidence, trial
 from torchbft.primitives.screening import Screening
-from torchbft.pytorch.features.screening import evidence, trial
 
 ITERATIONS = 30
 LAST_ROUNDS = 5

@@ -25,12 +25,12 @@ from parts.arena import workloads
 from parts.arena.attackers import ATTACKS, FRAMING
 from parts.arena.view import Defence, View
 from parts.arena.workloads import Batch, Workload
-from torchbft.attacks.protocol.scoring import false_scores
 from torchbft.bench.in_process import Cohort
-from torchbft.protocols.round.features.screening.attempts import ScreeningQuestion
+from torchbft.features.scoring.attacks import false_scores
+from torchbft.features.screening.ledger.attempts import ScreeningQuestion
+from torchbft.features.screening.trainer.approximation import approximate
+from torchbft.features.screening.trainer.judge import UpdateJudge
 from torchbft.pytorch.data import Feed
-from torchbft.pytorch.features.screening.approximation import approximate
-from torchbft.pytorch.features.screening.judge import UpdateJudge
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundStart
 from torchbft.pytorch.round.local_round import LocalRound

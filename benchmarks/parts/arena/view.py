@@ -16,7 +16,7 @@ from torch.nn.functional import normalize
 from torch.utils.data import TensorDataset
 
 from parts.arena.workloads import Batch, Workload
-from torchbft.pytorch.features.screening.evidence import JudgeMemory
+from torchbft.features.screening.trainer.evidence import JudgeMemory
 from torchbft.tensors.layout import StateLayout
 
 

@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from parts.audit_search.workload import COMMON_TOKENS, LABELS_S, STEPS, TOKENS_ST, triggered
-from torchbft.attacks.cheats.training import Cheat, Train
-from torchbft.pytorch.features.audit import blocks, reachable
-from torchbft.pytorch.features.audit.snapshots import WEIGHT
+from torchbft.attacks.cheats import Cheat, Train
+from torchbft.features.audit.trainer import blocks, reachable
+from torchbft.features.audit.trainer.snapshots import WEIGHT
 
 FORGED_ROUND = 1
 PADDING = 1e4

@@ -16,16 +16,16 @@ from torch.nn.functional import cross_entropy, gelu
 from torch.utils.data import StackDataset
 
 import torchbft
+from torchbft.features.audit.interface import AuditResult, AuditTask
+from torchbft.features.audit.storage import JOB_KIND, AuditJob
+from torchbft.features.audit.trainer.extension import AuditExtension
+from torchbft.features.audit.trainer.replica import Steps
+from torchbft.features.audit.trainer.task_audits import MemberAudits
 from torchbft.primitives import wire
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.round.features.audit.interface import AuditResult, AuditTask
-from torchbft.pytorch.features.audit.extension import AuditExtension
-from torchbft.pytorch.features.audit.replica import Steps
-from torchbft.pytorch.features.audit.task_audits import MemberAudits
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.solo import SoloNode
 from torchbft.pytorch.task import start_state
-from torchbft.storage.audit_files import JOB_KIND, AuditJob
 from torchbft.tensors.files.state_file import START_FILE
 
 SAMPLES = 4096

@@ -22,6 +22,7 @@ from typing import Any
 
 from support.measuring import traced_blocks
 
+from torchbft.cometbft.protocol.messages import decode_record
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.local.supervisor import Supervisor
 from torchbft.local.swarm import LocalRun, read_peer_phase
@@ -29,7 +30,6 @@ from torchbft.node import launch
 from torchbft.node.exits import EXIT_FINISHED
 from torchbft.primitives.effects import Effect, Tick
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.cometbft.messages import decode_record
 from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import create_peer
 from torchbft.protocols.round.ledger.application import RoundApplication

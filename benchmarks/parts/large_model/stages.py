@@ -24,6 +24,8 @@ from parts.large_model.models import adamw, build
 from support.measuring import scratch_directory
 from torch.utils.data import TensorDataset
 
+from torchbft.features.screening.ledger.attempts import Attempt, ScreeningQuestion
+from torchbft.features.screening.trainer.judge import UpdateJudge
 from torchbft.node.machine_share import MachineShare
 from torchbft.node.model_store import ModelStore
 from torchbft.node.replay_log import RoundInputs
@@ -31,10 +33,8 @@ from torchbft.primitives import machine
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.round.features.screening.attempts import Attempt, ScreeningQuestion
 from torchbft.pytorch.data import Feed
-from torchbft.pytorch.features.extension import JoinedMember
-from torchbft.pytorch.features.screening.judge import UpdateJudge
+from torchbft.pytorch.extensions.base import JoinedMember
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.links.client import NodeClient

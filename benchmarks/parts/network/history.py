@@ -7,20 +7,20 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from torchbft.features.audit.ledger.events import AuditClosed, AuditOutcome
+from torchbft.features.audit.ledger.queries import unanswered
+from torchbft.features.credit.ledger.bridge import stake_state
+from torchbft.features.credit.ledger.events import ProbationChanged, Slashed
+from torchbft.features.credit.ledger.staking import leaver_names
 from torchbft.primitives.ids import Height
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import create_application
-from torchbft.protocols.round.features.audit.events import AuditClosed, AuditOutcome
-from torchbft.protocols.round.features.audit.queries import unanswered
-from torchbft.protocols.round.features.credit.bridge import stake_state
-from torchbft.protocols.round.features.credit.events import ProbationChanged, Slashed
-from torchbft.protocols.round.features.credit.staking import leaver_names
 from torchbft.protocols.round.ledger.assignment import sample_count
 from torchbft.protocols.round.ledger.events import Convicted, RootSigned, RoundDecided
 from torchbft.protocols.round.ledger.outcomes import delivered
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
 from torchbft.verify.findings import Findings
-from torchbft.verify.run import load_chain
+from torchbft.verify.replay import load_chain
 
 
 @dataclass

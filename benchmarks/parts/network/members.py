@@ -23,15 +23,16 @@ import torch
 
 from torchbft import attacks
 from torchbft.attacks.adversary import Adversary
-from torchbft.attacks.cheats.training import Cheat
+from torchbft.attacks.cheats import Cheat
 from torchbft.attacks.declaration import Knowledge
-from torchbft.cli.invitation.public import TOKEN_FILE
+from torchbft.cli.invite_public import TOKEN_FILE
 from torchbft.cli.main import main as run_command
 from torchbft.local.supervisor import Supervisor, last_error_line
 from torchbft.local.swarm import POLL_SECONDS, LocalRun, preload
 from torchbft.node.ipc import IpcEndpoint
 from torchbft.node.launch import run_node
 from torchbft.node.telemetry.status import PeerStatus, read_status
+from torchbft.primitives.errors import UnfinishedError
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.round.ledger.liveness import MAX_RECOVERY_ROUNDS
 from torchbft.protocols.round.ledger.standing import ACTIVE
@@ -259,10 +260,11 @@ class Network:
         task, run, link = self._local.task, self._local.run, ProcessLink(IpcEndpoint(sock))
         task.loss = _delayed(task.loss, self._members[name].step_seconds)
         hook, folder = self._hook(self._members[name]), self.directory(name)
-        over = train_with(
-            task, link, run, peer=name, adversary=hook, evaluate_every=0, folder=folder
-        )
-        return int(over.status != "finished")
+        try:
+            train_with(task, link, run, peer=name, adversary=hook, evaluate_every=0, folder=folder)
+        except UnfinishedError:
+            return 1
+        return 0
 
     def _hook(self, member: Member) -> TrainerHook | None:
         """Return a member's attack. Unlike in the demo, it is not shown the honest updates."""

@@ -19,17 +19,17 @@ from torch.utils.data import TensorDataset
 
 from parts.large_model.stages import BATCH_SIZE, Member
 from parts.pretraining.scale import MEMBERS, PARAMETERS, emulated_seconds, padded
+from torchbft.features.screening.ledger.attempts import Attempt, ScreeningQuestion
+from torchbft.features.screening.trainer.approximation import approximate
+from torchbft.features.screening.trainer.judge import UpdateJudge
+from torchbft.features.screening.trainer.meter import Approximation, CandidateMeter
+from torchbft.features.screening.trainer.slopes import UpdateMatrix
 from torchbft.node.model_store import ModelStore
 from torchbft.node.replay_log import RoundInputs
 from torchbft.primitives.ids import PeerId, Round
-from torchbft.protocols.round.features.screening.attempts import Attempt, ScreeningQuestion
 from torchbft.pytorch.data import Feed
-from torchbft.pytorch.features.extension import JoinedMember
-from torchbft.pytorch.features.screening.approximation import approximate
-from torchbft.pytorch.features.screening.judge import UpdateJudge
-from torchbft.pytorch.features.screening.meter import Approximation, CandidateMeter
-from torchbft.pytorch.features.screening.slopes import UpdateMatrix
-from torchbft.pytorch.features.training_state import SavedValues
+from torchbft.pytorch.extensions.base import JoinedMember
+from torchbft.pytorch.extensions.training_state import SavedValues
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.links.client import NodeClient
 from torchbft.pytorch.round.local_round import LocalRound
@@ -129,7 +129,7 @@ class TimedMember(Member):
                 )
                 for author, root in inputs.accepted
             }
-            scratch = self.node.start_path.with_name("trial.tmp")
+            scratch = self.node.start.path.with_name("trial.tmp")
             candidates = RoundCandidates(
                 self.pipeline, self.state, updates, inputs.f, inputs.ledger, scratch
             )

@@ -16,10 +16,10 @@ from torch import Tensor
 from parts.arena.runs import Member
 from parts.sites.job import SiteWorkload
 from torchbft import robust
+from torchbft.features.gossip.protocol import interface as io
+from torchbft.features.gossip.protocol.replica import GossipReplica
+from torchbft.features.gossip.protocol.screen import Losses, Measurement, NeighbourScreen, complete
 from torchbft.primitives.runspec import Data, Gossip
-from torchbft.protocols.gossip import interface as io
-from torchbft.protocols.gossip.replica import GossipReplica
-from torchbft.protocols.gossip.screen import Losses, Measurement, NeighbourScreen, complete
 from torchbft.pytorch.solo import local_run
 from torchbft.runfile.new_run import NEW_GOSSIP_RULE, RunSettings
 from torchbft.tensors.compression import get_codec

@@ -8,42 +8,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from reference_pages.docstrings import attribute_meanings, docstring_blocks, settings_table
+from reference_pages.formatting import table
+from reference_pages.public_names import API, public_names
 from torchbft import rl
-
-API = {
-    "Training": {
-        "torchbft": "join Swarm RunOver ClassPrior is_judging save_weights Task train",
-        "torchbft.pytorch.solo": "local_run SoloNode",
-        "torchbft.primitives.site_metrics": "RoundMetrics",
-        "torchbft.pytorch.tuning.own_model": "OwnModel",
-    },
-    "Framework callbacks": {
-        "torchbft.integrations.huggingface": "SwarmCallback",
-        "torchbft.integrations.lightning": "SwarmCallback",
-    },
-    "Aggregation": {
-        "torchbft.robust": "get aggregate aggregate_sparse pre_aggregate stream describe"
-        " rules_that_fit Rule SpanRule CoordinateRule Compose Rows",
-        "torchbft.tensors.compression": "get_codec",
-    },
-    "Collective calls": {
-        "torchbft": "all_reduce robust_hook",
-        "torchbft.distributed.process_group": "GroupOptions Result UnprotectedSumWarning"
-        " DroppedGradientWarning",
-    },
-    "Exact arithmetic": {"torchbft.exact": "convert arithmetic is_converted"},
-    "Reinforcement learning": {"torchbft.rl": "Task Group grpo_loss"},
-    "Inference": {"torchbft": "parallelize vote vote_among_ranks verify_receipt ReceiptError"},
-    "Stored runs": {
-        "torchbft.primitives.runspec": "load_run",
-        "torchbft.tensors.state": "AgreedState",
-        "torchbft.verify.run": "verify",
-    },
-    "Errors": {
-        "torchbft.primitives.errors": "TorchbftError ConfigError MisuseError PreconditionError"
-        " DecodeError StorageError HaltError UserCodeError"
-    },
-}
 
 MEMBERS = {
     "torchbft.Swarm": "state round ledger_round inner_step over batch_index is_replaying batches"
@@ -108,12 +75,18 @@ def api_entry(module: str, name: str) -> Iterator[str]:
 def python_api() -> Iterator[str]:
     """Generate ``python-api.md``."""
     yield "# Python API"
+    yield "Only [the listed names](#all-public-names) are public. All others may change."
     yield "Other pages list [the aggregation rules](rules.md) and [an `rl.Task`'s settings](rl.md)."
     for title, modules in API.items():
         yield f"## {title}"
         for module, names in modules.items():
             for name in names.split():
                 yield from api_entry(module, name)
+    yield "## All public names"
+    yield "The guides and examples show those that have no entry above."
+    names = public_names()
+    rows = [(f"`{module}`", ", ".join(f"`{x}`" for x in names[module])) for module in names]
+    yield table(("Module", "Names"), rows)
 
 
 def rl_settings() -> Iterator[str]:

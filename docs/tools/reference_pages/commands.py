@@ -8,7 +8,7 @@ from typing import Any
 import typer.main
 
 from reference_pages.formatting import Row, markdown, table
-from torchbft.cli.main import ALIASES, build
+from torchbft.cli.main import build
 
 COMMON_ARGUMENTS = ("`RUN.TOML`", "`DIR`", "`--name`", "`--json`", "`--rpc`", "`--keystore`")
 NEW_RUN_COMMANDS = ("demo", "up", "init")
@@ -80,8 +80,6 @@ def cli() -> Iterator[str]:
             summary += f" See [the guide](../{GUIDES[name]})."
             details = [each for each in details if each.startswith("Example:")]
         yield from (summary, *details)
-        if name in ALIASES:
-            continue
         shared = common + settings if name in NEW_RUN_COMMANDS else common
         if own := [row for row in rows[name] if row not in shared]:
             yield table(header, own)

@@ -12,13 +12,19 @@ SOURCE = Path(torchbft.__file__).parent
 
 
 ERROR_AREAS = {
-    "Run files and keys": "primitives runfile",
+    "Run files and keys": "primitives runfile signing features/core_settings.py",
     "Commands": "cli local calibration bench sim attacks",
     "Training": "pytorch integrations exact",
     "Rules, codecs and the agreed state": "tensors",
     "The node": "node net protocols storage",
     "CometBFT": "cometbft",
-    "The chain": "chain",
+    "Screening, metrics and the configuration": "features/screening features/scoring"
+    " features/metrics features/configuration",
+    "Audits": "features/audit",
+    "Credit, stake and the chain": "features/credit features/chain",
+    "Unequal steps, overlap and light members": "features/pacing features/light",
+    "Gossip": "features/gossip",
+    "Reinforcement learning": "features/rollouts",
     "Verification and reports": "verify report",
     "Collective calls": "distributed",
     "Inference": "inference",
@@ -50,7 +56,8 @@ def errors() -> Iterator[str]:
     codes: dict[str, set[str]] = {area: set() for area in ERROR_AREAS}
     for path in SOURCE.rglob("*.py"):
         for code in error_codes(ast.parse(path.read_text(encoding="utf-8"))):
-            codes[area_of[path.relative_to(SOURCE).parts[0]]].add(code)
+            first, *rest = path.relative_to(SOURCE).parts
+            codes[area_of[f"{first}/{rest[0]}" if first == "features" else first]].add(code)
     for area, found in codes.items():
         yield f"## {area}"
         yield textwrap.fill(", ".join(f"`{x}`" for x in sorted(found)), 120, break_on_hyphens=False)

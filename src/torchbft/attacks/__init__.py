@@ -21,7 +21,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from torchbft.attacks.declaration import Attack, EvidenceKind, Expectation, Knowledge
-from torchbft.attacks.registry import adaptive, expectation, get, known, names
+from torchbft.attacks.registry import adaptive, get, known, names
 
 if TYPE_CHECKING:
     from torchbft.attacks.adversary import Adversary, HonestWitness
@@ -37,12 +37,10 @@ __all__ = [
     "Expectation",
     "HonestWitness",
     "Knowledge",
-    "Leaves",
     "Oracle",
     "VectorAttack",
     "VectorView",
     "adaptive",
-    "expectation",
     "get",
     "known",
     "names",
@@ -63,6 +61,3 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module 'torchbft.attacks' has no attribute {name!r}")
     module, attribute = _LAZY_EXPORTS[name]
     return getattr(import_module(f"torchbft.attacks.{module}"), attribute)
-
-
-Leaves = EvidenceKind  # released name

@@ -7,85 +7,98 @@ from __future__ import annotations
 
 from importlib import import_module
 
-from torchbft.attacks.declaration import Attack, Expectation, Kind
+from torchbft.attacks.declaration import Attack, Kind
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.spelling import did_you_mean
 
-_STANDARD: dict[str, str] = {
-    "sign_flip": "gradient.scaling:SignFlip",
-    "ipm": "gradient.scaling:InnerProductManipulation",
-    "alie": "gradient.alie:ALittleIsEnough",
-    "gaussian": "gradient.noise:Gaussian",
-    "nan": "gradient.noise:NotANumber",
-    "inf": "gradient.noise:Infinite",
-    "scaled": "gradient.scaling:Scaled",
-    "label_flip": "gradient.poisoning:LabelFlip",
-    "copycat": "gradient.scaling:Copycat",
-    "equivocator": "protocol.contribution:Equivocator",
-    "withholder": "protocol.contribution:Withholder",
-    "bad_opener": "protocol.contribution:BadOpener",
-    "replayer": "protocol.delivery:Replayer",
-    "straggler": "protocol.delivery:Straggler",
-    "crasher": "protocol.delivery:Crasher",
-    "double_voter": "protocol.ordering:DoubleVoter",
-    "forger": "protocol.delivery:Forger",
-    "oversized": "protocol.contribution:Oversized",
-    "censoring_leader": "protocol.ordering:CensoringLeader",
-    "selective_sender": "protocol.delivery:SelectiveSender",
-    "flickerer": "protocol.contribution:Flickerer",
-    "silent_validator": "protocol.contribution:SilentValidator",
+_OF_AUDITS = "torchbft.features.audit.attacks"
+_OF_GOSSIP = "torchbft.features.gossip.attacks"
+_OF_ROLLOUTS = "torchbft.features.rollouts.attacks"
+_OF_SCORES = "torchbft.features.scoring.attacks"
+_MODULES_OF_KIND: dict[Kind | None, tuple[str, ...]] = {
+    "vector": (".gradient.",),
+    "agent": (".protocol.", _OF_SCORES),
+    "cheat": (".cheats", _OF_AUDITS),
+    "gossip": (_OF_GOSSIP,),
+    "rollout": (_OF_ROLLOUTS,),
+    None: ("",),
 }
-"""The location of each attack that a run is expected to withstand, relative to this package. A test
-checks that each key equals the class's ``name``."""
+
+_STANDARD: dict[str, str] = {
+    "sign_flip": ".gradient.scaling:SignFlip",
+    "ipm": ".gradient.scaling:InnerProductManipulation",
+    "alie": ".gradient.alie:ALittleIsEnough",
+    "gaussian": ".gradient.noise:Gaussian",
+    "nan": ".gradient.noise:NotANumber",
+    "inf": ".gradient.noise:Infinite",
+    "scaled": ".gradient.scaling:Scaled",
+    "label_flip": ".gradient.poisoning:LabelFlip",
+    "copycat": ".gradient.scaling:Copycat",
+    "equivocator": ".protocol.contribution:Equivocator",
+    "withholder": ".protocol.contribution:Withholder",
+    "bad_opener": ".protocol.contribution:BadOpener",
+    "replayer": ".protocol.delivery:Replayer",
+    "straggler": ".protocol.delivery:Straggler",
+    "crasher": ".protocol.delivery:Crasher",
+    "double_voter": ".protocol.ordering:DoubleVoter",
+    "forger": ".protocol.delivery:Forger",
+    "oversized": ".protocol.contribution:Oversized",
+    "censoring_leader": ".protocol.ordering:CensoringLeader",
+    "selective_sender": ".protocol.delivery:SelectiveSender",
+    "flickerer": ".protocol.contribution:Flickerer",
+    "silent_validator": ".protocol.contribution:SilentValidator",
+}
+"""The location of each attack that a run is expected to withstand. A test checks that each key
+equals the class's ``name``."""
 _ADAPTIVE: dict[str, str] = {
-    "optimal_ipm": "gradient.scaling:OptimalInnerProductManipulation",
-    "mimic": "gradient.mimicry:Mimic",
-    "min_max": "gradient.bounded:MinMax",
-    "min_sum": "gradient.bounded:MinSum",
-    "fang": "gradient.directed:Fang",
-    "rop": "gradient.relocation:RelocatedOrthogonalPerturbation",
-    "drift": "gradient.bounded:DriftAttack",
-    "backdoor": "gradient.poisoning:Backdoor",
-    "focus": "gradient.focus:Focus",
-    "turned": "gradient.uphill:Turned",
-    "slow_drift": "gradient.uphill:SlowDrift",
-    "free_rider": "gradient.free_riding:FreeRider",
-    "stale_copy": "gradient.free_riding:StaleCopy",
-    "colluding_scorers": "protocol.scoring:ColludingScorers",
-    "staller": "protocol.stalling:Staller",
-    "dissensus": "dissensus:Dissensus",
+    "optimal_ipm": ".gradient.scaling:OptimalInnerProductManipulation",
+    "mimic": ".gradient.mimicry:Mimic",
+    "min_max": ".gradient.bounded:MinMax",
+    "min_sum": ".gradient.bounded:MinSum",
+    "fang": ".gradient.directed:Fang",
+    "rop": ".gradient.relocation:RelocatedOrthogonalPerturbation",
+    "drift": ".gradient.bounded:DriftAttack",
+    "backdoor": ".gradient.poisoning:Backdoor",
+    "focus": ".gradient.focus:Focus",
+    "turned": ".gradient.uphill:Turned",
+    "slow_drift": ".gradient.uphill:SlowDrift",
+    "free_rider": ".gradient.free_riding:FreeRider",
+    "stale_copy": ".gradient.free_riding:StaleCopy",
+    "colluding_scorers": f"{_OF_SCORES}:ColludingScorers",
+    "staller": ".protocol.stalling:Staller",
+    "dissensus": f"{_OF_GOSSIP}:Dissensus",
 }
 """Attacks that adapt to the rule or have a goal of their own. There is no accuracy guarantee
 against them; ``torchbft bench accuracy`` measures their effect."""
 
 
 _CHEATS: dict[str, str] = {
-    "skip_steps": "cheats.training:SkipSteps",
-    "wrong_data": "cheats.training:WrongData",
-    "half_batch": "cheats.training:HalfBatch",
-    "low_precision": "cheats.training:LowPrecision",
-    "foreign_payload": "cheats.training:ForeignPayload",
-    "stale_state": "cheats.training:StaleState",
-    "interpolated": "cheats.training:Interpolated",
-    "no_answer": "cheats.auditing:NoAnswer",
-    "false_accuser": "cheats.auditing:FalseAccuser",
-    "lazy_auditor": "cheats.auditing:LazyAuditor",
+    "skip_steps": ".cheats:SkipSteps",
+    "wrong_data": ".cheats:WrongData",
+    "half_batch": ".cheats:HalfBatch",
+    "low_precision": ".cheats:LowPrecision",
+    "foreign_payload": ".cheats:ForeignPayload",
+    "stale_state": ".cheats:StaleState",
+    "interpolated": ".cheats:Interpolated",
+    "no_answer": f"{_OF_AUDITS}:NoAnswer",
+    "false_accuser": f"{_OF_AUDITS}:FalseAccuser",
+    "lazy_auditor": f"{_OF_AUDITS}:LazyAuditor",
 }
 """Attacks that leave no trace unless the run has audits."""
 
 _ROLLOUTS: dict[str, str] = {
-    "wrong_model": "rollouts:WrongModel",
-    "stale_policy": "rollouts:StalePolicy",
-    "forged_reward": "rollouts:ForgedReward",
-    "cherry_picked": "rollouts:CherryPicked",
-    "truncated": "rollouts:Truncated",
-    "injected_tokens": "rollouts:InjectedTokens",
-    "copied_rollouts": "rollouts:CopiedRollouts",
-    "empty_rollouts": "rollouts:EmptyRollouts",
-    "oversized_rollouts": "rollouts:OversizedRollouts",
-    "malformed_rollouts": "rollouts:MalformedRollouts",
-    "withheld_rollouts": "rollouts:WithheldRollouts",
-    "byzantine_learner": "rollouts:ByzantineLearner",
+    "wrong_model": f"{_OF_ROLLOUTS}:WrongModel",
+    "stale_policy": f"{_OF_ROLLOUTS}:StalePolicy",
+    "forged_reward": f"{_OF_ROLLOUTS}:ForgedReward",
+    "cherry_picked": f"{_OF_ROLLOUTS}:CherryPicked",
+    "truncated": f"{_OF_ROLLOUTS}:Truncated",
+    "injected_tokens": f"{_OF_ROLLOUTS}:InjectedTokens",
+    "copied_rollouts": f"{_OF_ROLLOUTS}:CopiedRollouts",
+    "empty_rollouts": f"{_OF_ROLLOUTS}:EmptyRollouts",
+    "oversized_rollouts": f"{_OF_ROLLOUTS}:OversizedRollouts",
+    "malformed_rollouts": f"{_OF_ROLLOUTS}:MalformedRollouts",
+    "withheld_rollouts": f"{_OF_ROLLOUTS}:WithheldRollouts",
+    "byzantine_learner": f"{_OF_ROLLOUTS}:ByzantineLearner",
 }
 """Attacks on reinforcement learning."""
 
@@ -108,9 +121,7 @@ def known(kind: Kind | None = None) -> dict[str, type[Attack]]:
             import torch), ``"cheat"`` for attacks on audited training, ``"gossip"`` for those on
             gossip, ``"rollout"`` for those on reinforcement learning, or None for all.
     """
-    prefixes = {"vector": "gradient.", "agent": "protocol.", "cheat": "cheats."}
-    prefixes |= {"gossip": "dissensus", "rollout": "rollouts"}
-    prefix = "" if kind is None else prefixes[kind]
+    prefix = _MODULES_OF_KIND[kind]
     locations = _STANDARD | _ADAPTIVE | _CHEATS | _ROLLOUTS
     return {name: get(name) for name, location in locations.items() if location.startswith(prefix)}
 
@@ -133,17 +144,5 @@ def get(name: str) -> type[Attack]:
         hint = f"{did_you_mean(name, names())}choose one of {', '.join(names())}"
         raise ConfigError(f"unknown attack {name[:40]!r}", code="unknown-attack", hint=hint)
     module, _, class_name = location.partition(":")
-    attack: type[Attack] = getattr(import_module(f"torchbft.attacks.{module}"), class_name)
+    attack: type[Attack] = getattr(import_module(module, __package__), class_name)
     return attack
-
-
-def expectation(attack: str | type[Attack]) -> Expectation:
-    """Return how a demo at default strength reports the attackers.
-
-    Args:
-        attack: An attack's name or class.
-
-    Raises:
-        ConfigError: If there is no such attack.
-    """
-    return (get(attack) if isinstance(attack, str) else attack).expected

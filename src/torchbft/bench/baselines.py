@@ -26,7 +26,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.ledger.assignment import sample_indices
 from torchbft.pytorch.data import Feed, MapStyle, own_positions, private_seed, round_samples
-from torchbft.pytorch.features.extension import task_loss
+from torchbft.pytorch.extensions.base import task_loss
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundStart, TrainerHook
 from torchbft.pytorch.round.attacker import TrainBatch, intercept_updates, watched_step

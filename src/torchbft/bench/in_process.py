@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
+from torchbft.features.screening.in_process import InProcessScreening, Judge
+from torchbft.features.screening.trainer.judge import UpdateJudge
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Batch, Feed
-from torchbft.pytorch.features.extension import LossFunction
-from torchbft.pytorch.features.screening.in_process import InProcessScreening, Judge
-from torchbft.pytorch.features.screening.judge import UpdateJudge
+from torchbft.pytorch.extensions.base import LossFunction
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
 from torchbft.pytorch.round.attacker import TrainBatch, hooked_batch
 from torchbft.pytorch.round.local_round import LocalRound
+from torchbft.pytorch.solo import InProcessRounds, next_ledger_fields
 from torchbft.tensors import aggregation
-from torchbft.tensors.advance import LedgerFields, advance
+from torchbft.tensors.advance import advance
 from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.candidates import RoundCandidates
 from torchbft.tensors.compression.reader import PayloadReader
@@ -64,7 +66,7 @@ def next_state(
     steps: Mapping[str, int] | None = None,
 ) -> AgreedState:
     """Return the state after a round with these updates, and each member's steps if they differ."""
-    fields = _ledger_fields(run, state, steps or {})
+    fields = next_ledger_fields(run, state, steps or {})
     after, _ = advance(
         state,
         updates,
@@ -78,14 +80,7 @@ def next_state(
     return after
 
 
-def _ledger_fields(run: RunSpec, state: AgreedState, steps: Mapping[str, int]) -> LedgerFields:
-    inner_step = state.inner_step + run.training.inner_steps
-    digests = state.membership_digest, state.credit_digest
-    weights = run.aggregation.member_weights or {}
-    return LedgerFields(state.round + 1, inner_step, 0, 0, *digests, steps, weights)
-
-
-class Cohort:
+class Cohort(InProcessRounds):
     """Members that train in turn, with the product's own round, screening and step.
 
     Args:
@@ -96,9 +91,7 @@ class Cohort:
         f: Replaces the run's f.
 
     Attributes:
-        state: The agreed state.
         judges: Each member's judge. Rounds are screened only if there are any.
-        steps: Each member's inner steps, or empty if all take the run's.
         on_update: Is called with each update, before the next member trains.
         payload_bytes: The size of each member's latest payload.
     """
@@ -111,21 +104,18 @@ class Cohort:
         rule: Rule | None = None,
         f: int | None = None,
     ) -> None:
-        self._run = run
-        self.state = state
         self.members = members
         rule = rule or aggregation.get(run.aggregation.rule)
-        self.pipeline = UpdatePipeline(
+        pipeline = UpdatePipeline(
             rule,
             next(iter(members.values())).codec,
             outer_optimizer_for(run),
             rounding_for(run),
             bounds_tensors(run, rule),
         )
-        self.f = run.contributor_faults.f if f is None else f
+        super().__init__(run, state, pipeline, run.contributor_faults.f if f is None else f)
         self.screening = InProcessScreening(run)
         self.judges: dict[str, Judge] = {}
-        self.steps: Mapping[str, int] = {}
         self.on_update: Callable[[str, PayloadReader], None] = lambda name, update: None
         self.payload_bytes: dict[str, int] = {}
 
@@ -163,22 +153,10 @@ class Cohort:
                 run_ahead(name)
         return updates
 
-    def candidates(self, updates: Mapping[str, PayloadReader]) -> RoundCandidates:
-        """Return the states that the open round could end with, given these updates."""
-        ledger = _ledger_fields(self._run, self.state, self.steps)
-        ordered = dict(sorted(updates.items()))
-        return RoundCandidates(self.pipeline, self.state, ordered, self.f, ledger)
-
     def settle(self, updates: Mapping[str, PayloadReader]) -> None:
         """Screen and aggregate the accepted updates, and give every member the new state."""
-        candidates = self.candidates(updates)
-        state, _ = (
-            self.screening.step(candidates, self.judges) if self.judges else candidates.step()
-        )
-        self.adopt(state, updates.keys())
-
-    def adopt(self, state: AgreedState, accepted: Collection[str]) -> None:
-        """End the open round with any state."""
+        number = self.round
+        screened = partial(self.screening.step, judges=self.judges)
+        self.close(updates, screened if self.judges else RoundCandidates.step)
         for name, work in self.members.items():
-            work.settle(RoundOutcome(self.state.round, name in accepted, False, "", state))
-        self.state = state
+            work.settle(RoundOutcome(number, name in updates, False, "", self.state))

@@ -25,6 +25,7 @@ from __future__ import annotations
 import json
 import os
 import platform
+import resource
 import subprocess
 import sys
 import time
@@ -37,6 +38,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
+import psutil
 import torch
 
 from torchbft import robust
@@ -322,15 +324,9 @@ def format_result(result: dict[str, Any]) -> str:
 
 def _limit_memory() -> None:
     """Limit the address space, so that a library fails before the machine runs out of memory."""
-    try:
-        import resource
-
-        words = Path("/proc/meminfo").read_text().split()
-        free = 1024 * int(words[words.index("MemAvailable:") + 1])
-        limit = _status("VmSize") + int(SHARE_OF_MEMORY * free)
+    with suppress(OSError):  # the size of the address space is known only on Linux
+        limit = _status("VmSize") + int(SHARE_OF_MEMORY * psutil.virtual_memory().available)
         resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
-    except (ImportError, OSError):
-        return  # free memory is known only on Linux
 
 
 if __name__ == "__main__":

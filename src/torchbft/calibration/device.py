@@ -20,9 +20,9 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset
 
-from torchbft.calibration.audit import MARGIN
 from torchbft.calibration.planned_run import planned_run, train_as_member
-from torchbft.calibration.screening_node import REVERSED
+from torchbft.features.audit.calibration import MARGIN
+from torchbft.features.screening.calibration import REVERSED
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Batch

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from torchbft.calibration.screening_node import ScreeningNode
+from torchbft.features.screening.calibration import ScreeningNode
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.session import join
 from torchbft.pytorch.sharding import box

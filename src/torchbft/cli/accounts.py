@@ -8,12 +8,12 @@ import msgspec
 import typer
 
 from torchbft.cli.options import Json, RunDirectory
-from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.cli.output import ExitCode, print_result
 from torchbft.cli.verify import describe_failure, print_problems
-from torchbft.primitives.console import report_if_slow
+from torchbft.features.credit.view import describe_pool, describe_sybil_cost, format_accounts
+from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import load_run
-from torchbft.report.accounts import describe_pool, describe_sybil_cost, format_accounts
 from torchbft.report.standings import describe_standings
 from torchbft.verify.run_directory import check_files, check_holds_run
 

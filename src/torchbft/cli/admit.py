@@ -10,19 +10,8 @@ from typing import Annotated
 import msgspec
 import typer
 
-from torchbft.cli.member_files import find_member, read_untrusted, write_atomic
-from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
+from torchbft.cli.options import Json, MemberName, RunFile
 from torchbft.cli.output import print_result
-from torchbft.cli.plain_settings import format_rows, plain_settings
-from torchbft.cli.run_summary import (
-    changed_settings,
-    format_changes,
-    last_signed,
-    print_new_warnings,
-    record_signed,
-    signed_settings,
-)
-from torchbft.cli.signing_summary import signing_summary
 from torchbft.node.invitations.request import MAX_REQUEST_BYTES, JoinRequest, parse_request
 from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
@@ -30,14 +19,30 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import (
     MAX_RUN_FILE_BYTES,
-    Member,
     RunSpec,
     connection_id,
     parse_run,
     read_run_text,
 )
 from torchbft.primitives.toml import decode_toml
-from torchbft.pytorch.pinning.task import draft_error, refresh_pin
+from torchbft.signing.changes import (
+    changed_settings,
+    format_changes,
+    last_signed,
+    print_new_warnings,
+    record_signed,
+    signed_settings,
+)
+from torchbft.signing.member_entry import with_member
+from torchbft.signing.member_files import (
+    DEFAULT_RUN_FILE,
+    find_member,
+    read_untrusted,
+    write_atomic,
+)
+from torchbft.signing.plain_settings import format_rows, plain_settings
+from torchbft.signing.summary import signing_summary
+from torchbft.signing.task_pin import draft_error, refresh_pin
 from torchbft.storage.checkpoints import recorded_rounds
 from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.run_archive import belongs_to_run
@@ -179,31 +184,6 @@ def _read_files(
 def _is_run_file(text: str) -> bool:
     """Judge by any key that a request lacks, so that a damaged file gets the right error."""
     return re.search(r"(?m)^[ \t\[\"']*(members|signatures)\b", text) is not None
-
-
-def with_member(run: RunSpec, member: Member, where: str) -> RunSpec:
-    """Return ``run`` with a member added or updated, and without signatures if that changed it.
-
-    An existing member keeps its voting power.
-
-    Raises:
-        ConfigError: The name belongs to a different identity key. The error names ``where``.
-    """
-    members = {old.name: old for old in run.members}
-    if (old := members.get(member.name)) is not None:
-        if old.identity != member.identity:
-            raise ConfigError(
-                f"the name {member.name!r} already belongs to a different key",
-                code="name-taken",
-                where=where,
-                hint="ask the new member to choose another name: torchbft init --name NAME",
-            )
-        member = msgspec.structs.replace(member, power=old.power)
-    others = (old for old in run.members if old.name != member.name)
-    roster = tuple(sorted((*others, member), key=lambda each: each.name))
-    if roster == run.members:
-        return run
-    return msgspec.structs.replace(run, members=roster, signatures=())
 
 
 def _merge_signatures(run: RunSpec, copies: list[tuple[str, RunSpec]]) -> RunSpec:

@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from torchbft.cli.options import Jobs, Json, check_choice
-from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.cli.options import Jobs, Json
+from torchbft.cli.output import ExitCode, print_result
+from torchbft.primitives.console import print_status
+from torchbft.primitives.spelling import check_choice
 from torchbft.primitives.user_code import user_code_errors
 
 if TYPE_CHECKING:

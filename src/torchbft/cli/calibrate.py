@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from torchbft.cli.options import TASK_CHOICES, Json, check_choice
-from torchbft.cli.output import ExitCode, print_result, print_status
-from torchbft.primitives.console import report_if_slow
+from torchbft.cli.options import TASK_CHOICES, Json
+from torchbft.cli.output import ExitCode, print_result
+from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.signals import sigterm_interrupts
+from torchbft.primitives.spelling import check_choice
 from torchbft.primitives.user_code import user_code_errors
 
 if TYPE_CHECKING:
@@ -97,7 +98,7 @@ def _calibrate_audit(
         hint = "raise --rounds to cover later training"
         raise ConfigError(what, code="conflicting-options", where="--state", hint=hint)
     with report_if_slow("loading PyTorch"):
-        from torchbft.calibration.audit import calibrate_audit
+        from torchbft.features.audit.calibration import calibrate_audit
 
     with user_code_errors(task):
         result = calibrate_audit(task, *sizes, lambda line: print_status(f"{line}…"))
@@ -152,7 +153,7 @@ def _calibrate_rollouts(
     task: str, state: Path | None, prompts: int, out: Path | None, as_json: bool
 ) -> None:
     with report_if_slow("loading PyTorch"):
-        from torchbft.calibration.rollouts import calibrate_rollouts
+        from torchbft.features.rollouts.calibration import calibrate_rollouts
 
     with user_code_errors(task):
         result = calibrate_rollouts(task, state, prompts, lambda line: print_status(f"{line}…"))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime
 from decimal import Decimal
 from functools import cached_property
 from pathlib import Path
@@ -11,20 +10,21 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from torchbft.chain import require_web3
-from torchbft.cli.member_files import find_member
-from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
-from torchbft.cli.output import print_result, print_status
-from torchbft.primitives.console import report_if_slow
+from torchbft.cli.options import Json, MemberName, RunFile
+from torchbft.cli.output import print_result
+from torchbft.features.chain import require_web3
+from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import load_run
+from torchbft.primitives.wording import format_time
+from torchbft.signing.member_files import DEFAULT_RUN_FILE, find_member
 
 if TYPE_CHECKING:
     from eth_keys.datatypes import PrivateKey
 
-    from torchbft.chain.contract import ContractCall
-    from torchbft.chain.signatures import SignedSettlement
-    from torchbft.verify.anchor import AnchorVerdict
+    from torchbft.features.chain.contract.client import ContractCall
+    from torchbft.features.chain.contract.signatures import SignedSettlement
+    from torchbft.features.chain.verifier import AnchorVerdict
     from torchbft.verify.findings import Verdict
 
 chain = typer.Typer(
@@ -52,9 +52,9 @@ class _Session:
 
     def __init__(self, run_file: Path, name: str, rpc: str, keystore: Path | None = None) -> None:
         require_web3()
-        from torchbft.chain import wallet
-        from torchbft.chain.contract import Contract, checksum
-        from torchbft.chain.encoding import Deployment
+        from torchbft.features.chain.contract import wallet
+        from torchbft.features.chain.contract.client import Contract, checksum
+        from torchbft.features.chain.contract.encoding import Deployment
 
         self.run = load_run(run_file)
         self.deployment = Deployment(self.run)
@@ -76,7 +76,7 @@ class _Session:
     @cached_property
     def key(self) -> PrivateKey:
         """The key that signs and pays for transactions."""
-        from torchbft.chain.wallet import KEY_FILE, load_key
+        from torchbft.features.chain.contract.wallet import KEY_FILE, load_key
 
         return load_key(self._keystore or find_member(self.run_file, self._name)[1] / KEY_FILE)
 
@@ -88,7 +88,7 @@ class _Session:
 
     def checkpoints(self, *others: Path) -> list[SignedSettlement]:
         """Return the signed checkpoints in the local peer directories and in ``others``."""
-        from torchbft.chain.signatures import load_checkpoints
+        from torchbft.features.chain.contract.signatures import load_checkpoints
 
         folders = (*self.folders, *others)
         return [one for path in folders for one in load_checkpoints(path, self.deployment.run_id)]
@@ -108,7 +108,7 @@ def key(run_file: RunFile = DEFAULT_RUN_FILE, name: MemberName = "", as_json: Js
     Example: torchbft chain key run.toml
     """
     require_web3()
-    from torchbft.chain import wallet
+    from torchbft.features.chain.contract import wallet
 
     me, folder = find_member(run_file, name)
     if not folder.is_dir():
@@ -172,7 +172,7 @@ def deposit(
 
     Example: torchbft chain deposit run.toml --amount 10000
     """
-    from torchbft.cli.stake import own_claim
+    from torchbft.signing.claims import own_claim
 
     session = _Session(run_file, name, rpc, keystore)
     contract, minimum = session.contract, session.deployment.minimum
@@ -234,7 +234,7 @@ def withdraw(
     if locked:
         text += (
             f"\n{session.units(locked)} stay locked until the ledger releases them or the contract"
-            f" closes, which is now due at {_format_time(contract.status().closes_at)}"
+            f" closes, which is now due at {format_time(contract.status().closes_at)}"
         )
     data = {"amount": amount, "recipient": recipient, "locked": locked, "transactions": sent}
     print_result(data, as_json=as_json, text=text)
@@ -252,7 +252,7 @@ def status(
     Example: torchbft chain status run.toml --json
     """
     session = _Session(run_file, name, rpc)
-    from torchbft.chain.contract import checksum
+    from torchbft.features.chain.contract.client import checksum
 
     contract, found = session.contract, session.contract.status()
     kept = session.checkpoints()
@@ -286,7 +286,7 @@ def status(
         "accounts": accounts,
     }
     lines = [
-        f"contract {session.address}: {state}, closing time {_format_time(found.closes_at)}",
+        f"contract {session.address}: {state}, closing time {format_time(found.closes_at)}",
         f"anchored: checkpoint {found.number}, round {found.round}, root {data['root']}"
         if found.number
         else "anchored: nothing yet",
@@ -317,7 +317,7 @@ def anchor(
     Example: torchbft chain anchor run.toml
     """
     session, sent = _Session(run_file, name, rpc, keystore), []
-    from torchbft.chain.signatures import newest_certified
+    from torchbft.features.chain.contract.signatures import newest_certified
 
     contract, kept = session.contract, session.checkpoints()
     while True:  # a change of validators can need a step of its own
@@ -359,8 +359,8 @@ def slash(
     Example: torchbft chain slash run.toml ./copy-of-bob
     """
     session, sent = _Session(run_file, name, rpc, keystore), {}
-    from torchbft.chain.contract import checksum
-    from torchbft.chain.signatures import find_conflicts
+    from torchbft.features.chain.contract.client import checksum
+    from torchbft.features.chain.contract.signatures import find_conflicts
 
     contract = session.contract
     for offender, proof in find_conflicts(session.deployment, session.checkpoints(other)).items():
@@ -373,9 +373,9 @@ def slash(
 def check_anchors(run_dir: Path, verdict: Verdict, url: str) -> AnchorVerdict:
     """Compare a verified run with its contract, for ``torchbft verify --anchor``."""
     require_web3()
-    from torchbft.chain.contract import Contract
-    from torchbft.chain.encoding import Deployment
-    from torchbft.verify.anchor import verify_anchors
+    from torchbft.features.chain.contract.client import Contract
+    from torchbft.features.chain.contract.encoding import Deployment
+    from torchbft.features.chain.verifier import verify_anchors
 
     contract = Contract(Deployment(load_run(run_dir / "run.toml")), url)
     with report_if_slow("reading the anchored checkpoints"):
@@ -383,13 +383,9 @@ def check_anchors(run_dir: Path, verdict: Verdict, url: str) -> AnchorVerdict:
 
 
 def _parse_address(text: str) -> str:
-    from torchbft.chain.contract import checksum
+    from torchbft.features.chain.contract.client import checksum
 
     if re.fullmatch("0x[0-9a-fA-F]{40}", text) and text in (text.lower(), checksum(text.lower())):
         return str(checksum(text))
     what = f"must be 0x and 40 hex digits with a correct checksum, got {text[:50]!r}"
     raise ConfigError(what, where="--to", hint="copy the address again", code="invalid-address")
-
-
-def _format_time(seconds: int) -> str:
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S} UTC"

@@ -9,25 +9,25 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from torchbft.cli.join import ListenAddress
-from torchbft.cli.member_files import find_member
-from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
-from torchbft.cli.output import ExitCode, print_result, print_status
-from torchbft.cli.round_choice import Best, BestMetric, RoundChoice, RoundNumber
-from torchbft.cli.run_summary import LAST_SIGNED_FILE, changed_settings
+from torchbft.cli.options import Best, BestMetric, Json, MemberName, RoundNumber, RunFile
+from torchbft.cli.output import ExitCode, print_result
 from torchbft.net.listening import ListenSetting
-from torchbft.primitives.console import report_if_slow
+from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import Member, RunSpec, load_run
 from torchbft.runfile.runnable import check_trains
+from torchbft.signing.changes import LAST_SIGNED_FILE, changed_settings
+from torchbft.signing.member_files import DEFAULT_RUN_FILE, find_member
+from torchbft.signing.round_choice import RoundChoice
 from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.run_archive import STARTED_RUN_FILE, belongs_to_run
 from torchbft.verify.run_directory import check_files, earlier_run_directory
 
 if TYPE_CHECKING:
-    from torchbft.cli.continuation.agreement import Signer
-    from torchbft.cli.continuation.proposal import Proposal
+    from torchbft.signing.continuation.agreement import Signer
+    from torchbft.signing.continuation.proposal import Proposal
     from torchbft.verify.signed_ledger import SignedLedger
 
 Rounds = Annotated[
@@ -101,9 +101,9 @@ def continue_(
     with ExitStack() as stack:
         stack.callback(_lock(directory).release)
         with report_if_slow("loading PyTorch and checking the ledger"):
-            from torchbft.cli.continuation import agreement, proposal
-            from torchbft.cli.continuation.exchange import ProposalExchange, with_signatures
             from torchbft.runfile.continuation import final_members
+            from torchbft.signing.continuation import agreement, proposal
+            from torchbft.signing.continuation.exchange import ProposalExchange, with_signatures
 
             ledger, abandoned = _read_ledger(latest, run_file.parent, me)
         parent = ledger.run
@@ -233,7 +233,7 @@ def _finish(
     *,
     as_json: bool,
 ) -> None:
-    from torchbft.cli.continuation.handover import hand_over
+    from torchbft.signing.continuation.handover import hand_over
 
     ledger = signer.ledger
     earlier = hand_over(run_file, signer.directory, ledger, run, chosen.start, signer.abandoned)

@@ -10,8 +10,8 @@ from typing import Annotated
 import typer
 
 from torchbft.cli.options import Json, RunDirectory
-from torchbft.cli.output import print_result, print_status
-from torchbft.primitives.console import report_if_slow
+from torchbft.cli.output import print_result
+from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.signals import sigterm_interrupts
 from torchbft.verify.run_directory import check_files, check_holds_run

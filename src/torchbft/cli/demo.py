@@ -17,7 +17,6 @@ from torchbft.cli.options import (
     Peers,
     Seed,
     Workers,
-    installed_engine,
 )
 from torchbft.cli.output import outcome_exit_code, print_result
 from torchbft.cli.run_options import RunOptions, with_run_options
@@ -27,6 +26,7 @@ from torchbft.local.presets import PRESETS, Preset
 from torchbft.local.swarm import SwarmPlan, new_run_directory
 from torchbft.primitives.errors import ConfigError
 from torchbft.runfile.builtin_tasks import DEFAULT_LANGUAGE_MODEL
+from torchbft.signing.engines import installed_engine
 
 
 def _size_option(what: str, field: str) -> Any:

@@ -20,10 +20,9 @@ import typer
 
 from torchbft.cli import forecast as forecasts
 from torchbft.cli.check_result import FAIL, OK, WARN, CheckResult
-from torchbft.cli.member_files import find_member
 from torchbft.cli.membership_view import current_entries, load_membership
-from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
-from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.cli.options import Json, MemberName, RunFile
+from torchbft.cli.output import ExitCode, print_result
 from torchbft.cli.planning import (
     InnerOptimizer,
     Link,
@@ -42,7 +41,7 @@ from torchbft.net.ports import bind_host, check_port, is_loopback
 from torchbft.net.routes import Routes
 from torchbft.node.invitations.records import INVITATIONS_DIR
 from torchbft.node.machine_share import MEMORY_SHARE
-from torchbft.primitives.console import report_if_slow
+from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftError, temporary_space
 from torchbft.primitives.machine import (
     STATE_IN_MEMORY,
@@ -55,9 +54,8 @@ from torchbft.primitives.runspec import MAX_CONTRIBUTORS, Member, RunSpec, load_
 from torchbft.primitives.signals import sigterm_interrupts
 from torchbft.primitives.topology import are_neighbours
 from torchbft.primitives.user_code import describe_error, user_code_errors
-from torchbft.pytorch.pinning.task import OTHER_START_ROOT, check_pinned_task
+from torchbft.primitives.wording import format_bytes as size
 from torchbft.report import resources
-from torchbft.report.formatting import format_bytes as size
 from torchbft.report.resources import Forecast, ModelSize
 from torchbft.report.run_view import load_run_view
 from torchbft.runfile.planner.optimizers import ADAMW
@@ -71,6 +69,8 @@ from torchbft.runfile.runnable import (
 )
 from torchbft.runfile.weaknesses import missing_additions, upgrade_advice
 from torchbft.runfile.weight_advice import describe_shares
+from torchbft.signing.member_files import DEFAULT_RUN_FILE, find_member
+from torchbft.signing.task_pin import OTHER_START_ROOT, check_pinned_task
 from torchbft.storage.heartbeat import has_local_locks
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import check_locks, is_in_use
@@ -347,7 +347,7 @@ def _check_settings(run: RunSpec) -> list[CheckResult]:
     if weights := describe_shares(run):
         results.append(CheckResult("weights", OK, f"shares of the aggregate: {weights}"))
     if run.is_gossip:
-        from torchbft.protocols.gossip.topology import byzantine_bound, describe_mixing
+        from torchbft.features.gossip.protocol.topology import byzantine_bound, describe_mixing
 
         is_robust = byzantine_bound(run) > 0 or not run.contributor_faults.f
         hint = "one Byzantine member can steer the model; if that matters, choose a denser topology"

@@ -9,18 +9,19 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from torchbft.cli.options import Json, RunDirectory
-from torchbft.cli.output import print_result, print_status
-from torchbft.cli.round_choice import Best, BestMetric, RoundChoice, RoundNumber
-from torchbft.primitives.console import report_if_slow
-from torchbft.primitives.errors import ConfigError
+from torchbft.cli.options import Best, BestMetric, Json, RoundNumber, RunDirectory
+from torchbft.cli.output import print_result
+from torchbft.primitives.console import print_status, report_if_slow
+from torchbft.primitives.errors import ConfigError, HaltError, StorageError
 from torchbft.primitives.printable import printable
+from torchbft.signing.round_choice import RoundChoice
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from torchbft.pytorch.export.model_config import ModelConfig
+    from torchbft.pytorch.export.saved_form import ModelConfig
     from torchbft.verify.signed_checkpoint import SignedCheckpoint
+    from torchbft.verify.signed_ledger import SignedLedger
 
 MAX_NAMED = 12
 _LOAD_WITH = {
@@ -67,9 +68,9 @@ def export(
 ) -> None:
     """Export the trained model for PyTorch, transformers or peft.
 
-    Exports the newest, the best or a chosen round. Its root is always one that a quorum signed on
-    the ledger. A round without a checkpoint is aggregated again from the stored updates, which a
-    run with --archive always has.
+    Exports the last, the best or a chosen round, or fails. Its root is always one that a quorum
+    signed on the ledger. A round without an intact checkpoint is aggregated again from the stored
+    updates, which a run with --archive always has. A run that has not finished needs --round.
 
     A peft model becomes adapter_model.safetensors and adapter_config.json, a transformers model
     model.safetensors and config.json, and any other model a model.safetensors for load_state_dict.
@@ -84,12 +85,14 @@ def export(
     """
     choice = RoundChoice(number, best, metric)
     with report_if_slow("checking the ledger"):
+        from torchbft.features.configuration.verifier.stored_form import choose_form
         from torchbft.verify.exported_model import ExportedModel, check_complete
         from torchbft.verify.run_directory import member_directories, member_name
         from torchbft.verify.signed_checkpoint import read_ledger
-        from torchbft.verify.stored_form import choose_form
 
         ledger = read_ledger(run_dir, name)
+    if number is None and not ledger.is_finished:
+        raise _unfinished_error(ledger, choice)
     checkpoint, grounds = choice.choose(ledger)
     for reason in (*checkpoint.skipped, *ledger.model_warnings(checkpoint.state.round - 1)):
         print_status(f"warning: {reason}")
@@ -122,8 +125,6 @@ def export(
         for path, content in texts.items():
             path.write_text(content, encoding="utf-8")
     root = checkpoint.state.root().hex()
-    if not (checkpoint.is_final or choice.is_given):
-        print_status("warning: this is not the final model of a finished run")
     own = [*local] or checkpoint.run.training.local_patterns
     unchecked = [*form.unchecked, *(f"local tensor {name}" for name in own)]
     unchecked += (f"the best round, which rests on {ground}" for ground in grounds)
@@ -159,13 +160,22 @@ def export(
     print_result(result, as_json=as_json, text=text)
 
 
+def _unfinished_error(ledger: SignedLedger, choice: RoundChoice) -> HaltError:
+    """Return the error for the last or the best model of a run that may have later rounds."""
+    which = "best" if choice.is_given else "last"
+    number = choice.best_round(ledger) if choice.is_given else max(ledger.rounds)
+    done = len(ledger.rounds) * ledger.run.rounds_per_ledger_round
+    return HaltError(
+        f"the run has not finished in these logs: {done} of {ledger.run.training.rounds} rounds"
+        " have counted",
+        hint=f"let it finish, or pass --round {number} for the {which} model so far",
+        code="run-unfinished",
+    )
+
+
 def _local_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> dict[str, Tensor]:
     """Return the local tensors of the only member in ``folders``, if the run declares any."""
-    from torchbft.pytorch.round.local_tensors import (
-        LATEST_STEP,
-        local_tensors_of,
-        saved_local_tensors,
-    )
+    from torchbft.pytorch.round.local_tensors import local_tensors_of
 
     if not (patterns := ", ".join(checkpoint.run.training.local_patterns)):
         return {}
@@ -175,11 +185,12 @@ def _local_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> dict[st
     state = checkpoint.state
     if found := local_tensors_of(folders[0], checkpoint.run, state.round - 1, state.inner_step):
         return found
-    if found := saved_local_tensors(folders[0], checkpoint.run, LATEST_STEP):
-        print_status(f"warning: {patterns[:200]} was not kept for this round, and is newer")
-        return found
-    print_status(f"warning: {folders[0]} has no saved {patterns[:200]}, so the export lacks them")
-    return {}
+    raise StorageError(
+        f"has not kept its {patterns[:200]} of round {state.round - 1}, and the model needs them",
+        where=str(folders[0]),
+        hint="choose a round that torchbft keep lists, or restore its local-*.safetensors",
+        code="local-not-kept",
+    )
 
 
 def _tuned_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> dict[str, Tensor]:

@@ -37,13 +37,13 @@ def size_from_directory(directory: Path) -> ModelSize | None:
     Raises:
         TorchbftError: The file cannot be read or is damaged.
     """
-    from torchbft.node.model_store import START
     from torchbft.storage.peer_keys import WEIGHTS_FILE
+    from torchbft.tensors.files.state_file import START_FILE
     from torchbft.tensors.state import AgreedState
 
     checkpoints = directory.glob("checkpoints/round-*.safetensors")
     rounds = [int(n) for path in checkpoints if (n := path.stem.removeprefix("round-")).isdecimal()]
-    path = directory / (START if (directory / START).exists() else WEIGHTS_FILE)
+    path = directory / (START_FILE if (directory / START_FILE).exists() else WEIGHTS_FILE)
     if rounds:
         path = directory / "checkpoints" / checkpoint_name(Round(max(rounds)))
     if not path.exists():

@@ -57,7 +57,6 @@ SECTIONS = {
 """The commands in the order in which a new user needs them. The summaries repeat their docstrings,
 so that listing them imports none. A test keeps the two equal."""
 COMMANDS = tuple(name for names in SECTIONS.values() for name in names)
-ALIASES = {"vote": "members"}
 
 HELP_ALL = "--help-all"
 HELP_OPTIONS = ["-h", "--help", HELP_ALL]
@@ -68,7 +67,7 @@ MAIN_OPTIONS = {
     "invite": "task expires revoke train name as_json",
     "join": "host port behind_nat task data yes train name as_json",
     "status": "watch alive as_json",
-    "verify": "as_json",
+    "verify": "ledger_only as_json",
     "export": "out best number tuned force name as_json",
 }
 """The main commands, each with the parameters that its short ``--help`` shows."""
@@ -122,7 +121,6 @@ class SectionedGroup(_HelpAllMixin, TyperGroup):
         width = max(map(len, COMMANDS))
         for title, summaries in SECTIONS.items():
             rows = [(name.ljust(width), text) for name, text in summaries.items()]
-            rows += [(x, f"Alias of torchbft {y}.") for x, y in ALIASES.items() if y in summaries]
             with formatter.section(title):
                 formatter.write_dl(rows)
 

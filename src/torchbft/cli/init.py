@@ -13,19 +13,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from torchbft.cli.forecast import size_from_directory, size_from_options, size_from_task
-from torchbft.cli.member_files import to_toml, write_atomic
-from torchbft.cli.options import (
-    DEFAULT_RUN_FILE,
-    TASK_CHOICES,
-    Json,
-    LocalPatterns,
-    Role,
-    RunFile,
-    check_dialable,
-    check_role,
-    parse_engine,
-    role_fields,
-)
+from torchbft.cli.options import TASK_CHOICES, Json, LocalPatterns, Role, RunFile
 from torchbft.cli.output import print_result
 from torchbft.cli.planning import (
     InnerOptimizer,
@@ -39,7 +27,6 @@ from torchbft.cli.planning import (
 )
 from torchbft.cli.quantities import parse_bytes
 from torchbft.cli.run_options import RunOptions, given_options, with_run_options
-from torchbft.cli.run_summary import print_new_warnings, record_signed
 from torchbft.net.ports import is_loopback
 from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError
@@ -58,7 +45,6 @@ from torchbft.primitives.runspec import (
     new_member,
 )
 from torchbft.primitives.user_code import user_code_errors
-from torchbft.pytorch.pinning.task import draft_error, pin_task
 from torchbft.report.resources import Forecast, forecast
 from torchbft.runfile.new_run import RunSettings, serving_run
 from torchbft.runfile.planner.summary import PlanSummary
@@ -70,13 +56,17 @@ from torchbft.runfile.runnable import (
     stake_seat_hint,
     with_large_run_rule,
 )
+from torchbft.signing.changes import print_new_warnings, record_signed
+from torchbft.signing.engines import parse_engine
+from torchbft.signing.member_entry import DEFAULT_PORT, check_dialable, check_role, role_fields
+from torchbft.signing.member_files import DEFAULT_RUN_FILE, to_toml, write_atomic
+from torchbft.signing.task_pin import draft_error, pin_task
 from torchbft.storage.peer_keys import WEIGHTS_FILE, PeerKeys
 
 if TYPE_CHECKING:
     from torchbft.pytorch.task import Task
     from torchbft.tensors.state import AgreedState
 
-DEFAULT_PORT = 7700
 RUN_OPTIONS = (
     *("title", "task", "private", "samples", "ledger", "disk_budget", "archive", "members"),
     *("local", "weights", "weights_dtype", "serve", "relay", *dataclasses.asdict(RunOptions())),
@@ -409,7 +399,7 @@ def _with_weights(
         return run, None
     run.check_training()
     with report_if_slow(f"hashing the weights of {path}"):
-        from torchbft.pytorch.pinning.weights import pin_weights
+        from torchbft.pytorch.weights_pin import pin_weights
 
         directory.mkdir(parents=True, exist_ok=True)
         return pin_weights(run, Path(path), dtype, directory)

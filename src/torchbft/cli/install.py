@@ -6,8 +6,10 @@ from typing import Annotated
 
 import typer
 
-from torchbft.cli.options import Json, check_choice
-from torchbft.cli.output import print_result, print_status
+from torchbft.cli.options import Json
+from torchbft.cli.output import print_result
+from torchbft.primitives.console import print_status
+from torchbft.primitives.spelling import check_choice
 
 
 def install(

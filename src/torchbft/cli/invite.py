@@ -16,9 +16,8 @@ import typer
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from torchbft.cli.admit import check_own_entry, edited_text, with_member
-from torchbft.cli.invitation.founding import FoundingHandler
-from torchbft.cli.invitation.public import TOKEN_FILE, issue_public_token, revoke_public_token
+from torchbft.cli.admit import check_own_entry, edited_text
+from torchbft.cli.invite_public import TOKEN_FILE, issue_public_token, revoke_public_token
 from torchbft.cli.join import (
     ListenAddress,
     MetricsPort,
@@ -29,22 +28,12 @@ from torchbft.cli.join import (
     TrainingOptions,
     train_or_explain,
 )
-from torchbft.cli.member_files import find_member, write_atomic
-from torchbft.cli.options import (
-    DEFAULT_RUN_FILE,
-    Json,
-    MemberName,
-    install_missing_engine,
-    run_file_in,
-)
+from torchbft.cli.options import Json, MemberName, run_file_in
 from torchbft.cli.output import print_result
-from torchbft.cli.plain_settings import format_rows
 from torchbft.cli.quantities import parse_seconds
 from torchbft.cli.run_options import given_options
-from torchbft.cli.run_summary import last_signed, print_new_warnings, record_signed
-from torchbft.cli.signing_summary import signing_summary
 from torchbft.net.ports import is_loopback
-from torchbft.node.invitations.records import Invitation, InvitationStore, format_time
+from torchbft.node.invitations.records import Invitation, InvitationStore
 from torchbft.node.telemetry.status import read_status
 from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
@@ -58,13 +47,21 @@ from torchbft.primitives.runspec import (
     new_member,
     read_run_text,
 )
-from torchbft.pytorch.pinning.task import refresh_pin
+from torchbft.primitives.wording import format_time
 from torchbft.runfile.runnable import (
     builtin_task,
     check_changeable,
     check_runnable,
     task_class,
 )
+from torchbft.signing.changes import last_signed, print_new_warnings, record_signed
+from torchbft.signing.engines import install_missing_engine
+from torchbft.signing.invitation.founding import FoundingHandler
+from torchbft.signing.member_entry import with_member
+from torchbft.signing.member_files import DEFAULT_RUN_FILE, find_member, write_atomic
+from torchbft.signing.plain_settings import format_rows
+from torchbft.signing.summary import signing_summary
+from torchbft.signing.task_pin import refresh_pin
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import is_in_use
 from torchbft.storage.peer_keys import PeerKeys

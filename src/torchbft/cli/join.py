@@ -13,33 +13,21 @@ from typing import Annotated, Any
 
 import typer
 
-from torchbft.cli.invitation.application import apply_with_token
-from torchbft.cli.invitation.enrolment import GuestOptions, enrol
 from torchbft.cli.leave import interruptible_start
-from torchbft.cli.member_files import find_member
 from torchbft.cli.membership_view import has_given_up_seat
-from torchbft.cli.options import (
-    DEFAULT_RUN_FILE,
-    Json,
-    MemberName,
-    Role,
-    check_role,
-    install_missing_engine,
-    run_file_in,
-)
+from torchbft.cli.options import Json, MemberName, Role, run_file_in
 from torchbft.cli.output import ExitCode, print_result
 from torchbft.net.listening import ListenSetting
 from torchbft.net.ports import check_port
 from torchbft.node.invitations.token import PublicToken, Token, is_token, parse_token
 from torchbft.primitives.console import print_status, report_if_slow
-from torchbft.primitives.errors import ConfigError, StorageError
+from torchbft.primitives.errors import ConfigError, UnfinishedError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import Member, RunSpec, load_run
 from torchbft.primitives.telemetry import SEAT_ENDED, VOTED_OUT
 from torchbft.primitives.trusted_head import parse_head
 from torchbft.primitives.user_code import user_code_errors
-from torchbft.pytorch.pinning.task import check_pinned_task
 from torchbft.pytorch.reporting.contribution import describe_contribution
 from torchbft.report.formatting import without_countdown
 from torchbft.report.run_view import PeerView, RunView
@@ -52,6 +40,13 @@ from torchbft.runfile.runnable import (
     serve_command,
     task_class,
 )
+from torchbft.signing.engines import install_missing_engine
+from torchbft.signing.invitation.application import apply_with_token
+from torchbft.signing.invitation.enrolment import GuestOptions, enrol
+from torchbft.signing.member_entry import check_role
+from torchbft.signing.member_files import DEFAULT_RUN_FILE, find_member
+from torchbft.signing.prompts import DeclinedError
+from torchbft.signing.task_pin import check_pinned_task
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import DirectoryLock, is_in_use
 from torchbft.storage.peer_keys import PeerKeys
@@ -198,7 +193,7 @@ def join(
 
     Members never send code to each other. Unless the task is built in, pass your own copy with
     --task; its SHA-256 must match the run file. A member that was stopped resumes from its saved
-    state. Press Ctrl-C to leave cleanly.
+    state. Press Ctrl-C to leave cleanly. Exits with 0 only if the run has finished.
 
     Example: torchbft join TOKEN --host b.example.org --task task.py:Digits
     """
@@ -209,10 +204,14 @@ def join(
     if token := _pasted_token(run_file, rest or []):
         check = partial(_check_invited_run, options)
         check_agreed = partial(_check_invited_task, options, is_agreed=True)
-        if isinstance(token, PublicToken):
-            run_file, name = apply_with_token(token, guest, check, check_agreed)
-        else:
-            run_file, name = enrol(token, guest, check, check_agreed)
+        try:
+            if isinstance(token, PublicToken):
+                run_file, name = apply_with_token(token, guest, check, check_agreed)
+            else:
+                run_file, name = enrol(token, guest, check, check_agreed)
+        except DeclinedError:
+            print_status("declined; to reconsider, run the same command again")
+            raise typer.Exit(ExitCode.CHECK_FAILED) from None
         return train_or_explain(run_file, name, options, as_json=as_json)
     if guest != GuestOptions(name, yes=yes) or not train:
         raise ConfigError(
@@ -290,11 +289,11 @@ def _train(run_file: Path, name: str, options: TrainingOptions, *, as_json: bool
     spec, data, threads = _task_to_train(run, options), options.data, options.threads
     # Checked last, because taking the lock stops a node that is still running without a trainer.
     _check_node_can_start(run, me, directory, options)
+    failure = None
     with ExitStack() as starting:
         starting.enter_context(interruptible_start(directory))
         with report_if_slow("loading PyTorch and the task"):
             from torchbft.pytorch.links.connect import connect
-            from torchbft.pytorch.links.ipc import NODE_ENDED
             from torchbft.pytorch.task import load_task
             from torchbft.pytorch.train import check_task, train_with
 
@@ -308,9 +307,12 @@ def _train(run_file: Path, name: str, options: TrainingOptions, *, as_json: bool
         with _live_progress(run_dir, run, me):
             link = connect(run_file, directory, options.listen, options.head, options.metrics)
             starting.close()
-            over = train_with(
-                loaded, link, run, peer=me, train_set=shard, threads=threads, folder=directory
-            )
+            try:
+                over = train_with(
+                    loaded, link, run, peer=me, train_set=shard, threads=threads, folder=directory
+                )
+            except UnfinishedError as error:  # the result is printed first
+                failure, over = error, error.over
     root = over.state.root().hex()
     result = {"name": me, "status": over.status, "reason": over.reason, "root": root}
     text = f"{over.status}{': ' + over.reason if over.reason else ''}; model root {root[:16]}…"
@@ -325,12 +327,11 @@ def _train(run_file: Path, name: str, options: TrainingOptions, *, as_json: bool
             print_status("waiting for the node, which serves the final model to slower members")
             while is_in_use(directory):
                 time.sleep(0.5)
-    if over.status == "stopped" and (advice := _how_to_return(run, directory, over.reason)):
-        print_status(f"see {log} for details; {advice}")
-    if over.reason == NODE_ENDED:
-        raise typer.Exit(ExitCode.CHECK_FAILED)
-    if over.status == "halted":
-        raise typer.Exit(ExitCode.STORAGE if over.code == StorageError.code else ExitCode.HALTED)
+    if failure is not None:
+        if over.status == "stopped":
+            advice = _how_to_return(run, directory, over.reason)
+            failure.hint = "; ".join(filter(None, (f"see {log} for details", advice)))
+        raise failure
 
 
 def _how_to_return(run: RunSpec, directory: Path, reason: str) -> str:

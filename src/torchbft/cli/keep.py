@@ -7,18 +7,19 @@ from typing import Annotated
 
 import typer
 
-from torchbft.cli.member_files import find_member
-from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
-from torchbft.cli.output import print_result, print_status
+from torchbft.cli.options import Json, MemberName, RunFile
+from torchbft.cli.output import print_result
 from torchbft.cli.quantities import parse_bytes
-from torchbft.cli.round_choice import parse_metric
-from torchbft.primitives.metric_names import is_minimized
+from torchbft.primitives.console import print_status
+from torchbft.primitives.metric_names import known_mode
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.report.formatting import format_bytes
+from torchbft.primitives.wording import format_bytes
 from torchbft.runfile.runnable import check_trains
+from torchbft.signing.member_files import DEFAULT_RUN_FILE, find_member
+from torchbft.signing.round_choice import parse_metric
 from torchbft.storage.checkpoints import CHECKPOINTS_KEPT, recorded_rounds, stored_rounds
 from torchbft.storage.peer_keys import PeerKeys
-from torchbft.storage.retention import KeepPolicy, load_policy, unknown_direction, update_policy
+from torchbft.storage.retention import KeepPolicy, load_policy, update_policy
 from torchbft.storage.run_archive import belongs_to_run
 
 
@@ -28,8 +29,8 @@ def keep(
         str | None,
         typer.Option(
             metavar="[min:|max:]NAME",
-            help="Keep the round with the best value of this metric, or none if it is empty. Losses"
-            " and errors are minimized, and others maximized. Default: loss.",
+            help="Keep the round with the best value of this metric, or none if it is empty. Unless"
+            " the name or a prefix says which is best, both extremes are kept. Default: loss.",
         ),
     ] = None,
     rounds: Annotated[
@@ -79,8 +80,6 @@ def keep(
         changes["budget_bytes"] = parse_bytes(budget, "--budget")
     if changes:
         policy = update_policy(directory, run, **changes)
-    if best and is_minimized(policy.best, policy.mode) is None:
-        print_status(f"warning: {unknown_direction(policy.best)}")
     stored = _stored(directory, run)
     newest = max([0, *stored, *recorded_rounds(directory)])
     for number in rounds or ():
@@ -100,8 +99,8 @@ def _stored(directory: Path, run: RunSpec) -> list[int]:
 def _describe(policy: KeepPolicy, run: RunSpec) -> str:
     parts = []
     if policy.best:
-        extremes = {True: "lowest", False: "highest", None: "lowest and that with the highest"}
-        extreme = extremes[is_minimized(policy.best, policy.mode)]
+        extremes = {"min": "lowest", "max": "highest", "auto": "lowest and that with the highest"}
+        extreme = extremes[known_mode(policy.best, policy.mode)]
         parts.append(f"the round with the {extreme} {policy.best}")
     if policy.rounds:
         parts.append(f"round {', '.join(map(str, policy.rounds))}")

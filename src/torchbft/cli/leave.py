@@ -11,15 +11,16 @@ from typing import Annotated
 
 import typer
 
-from torchbft.cli.member_files import check_node_running, find_member
 from torchbft.cli.membership_view import load_membership
-from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
-from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.cli.options import Json, MemberName, RunFile
+from torchbft.cli.output import ExitCode, print_result
 from torchbft.cli.stake import submit_order
-from torchbft.primitives.console import report_if_slow
+from torchbft.features.credit.storage import end_order
+from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, TorchbftError
 from torchbft.primitives.runspec import load_run
 from torchbft.primitives.signals import sigterm_interrupts
+from torchbft.signing.member_files import DEFAULT_RUN_FILE, check_node_running, find_member
 from torchbft.storage.lock import (
     LOCK_NAME,
     MARKER_NAME,
@@ -29,7 +30,6 @@ from torchbft.storage.lock import (
     stop_lock_holder,
     visible_holder,
 )
-from torchbft.storage.stake_orders import end_order
 
 AUDIT_SECONDS = 60.0
 

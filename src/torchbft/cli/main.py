@@ -19,7 +19,6 @@ import typer
 
 from torchbft._version import __version__
 from torchbft.cli.help import (
-    ALIASES,
     COMMANDS,
     HELP_OPTIONS,
     MAIN_OPTIONS,
@@ -27,8 +26,8 @@ from torchbft.cli.help import (
     MainCommand,
     SectionedGroup,
 )
-from torchbft.cli.output import ExitCode, configure_logging, exit_code, print_error, print_status
-from torchbft.primitives.console import DEBUG_VARIABLE
+from torchbft.cli.output import ExitCode, configure_logging, exit_code, print_error
+from torchbft.primitives.console import DEBUG_VARIABLE, print_status
 from torchbft.primitives.errors import ConfigError, TorchbftError, as_storage_error
 from torchbft.primitives.platforms import check_platform
 from torchbft.primitives.user_code import as_user_error
@@ -76,9 +75,6 @@ def build(names: tuple[str, ...] = COMMANDS) -> typer.Typer:
             app.add_typer(function, name=name)
         else:
             app.command(name, cls=MainCommand if name in MAIN_OPTIONS else Command)(function)
-    for alias, name in ALIASES.items():
-        if name in names:
-            app.command(alias, cls=Command, help=f"Alias of torchbft {name}.")(functions[name])
     return app
 
 
@@ -132,8 +128,7 @@ def _needed_commands(word: str) -> tuple[str, ...]:
     """Return the commands to import. A misspelt one needs all, for the suggestion."""
     if word in (*HELP_OPTIONS, "--version"):
         return ()
-    name = ALIASES.get(word, word)
-    return (name,) if name in COMMANDS else COMMANDS
+    return (word,) if word in COMMANDS else COMMANDS
 
 
 def _as_expected_error(error: Exception) -> TorchbftError | None:

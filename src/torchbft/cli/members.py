@@ -1,4 +1,4 @@
-"""``torchbft members`` (alias ``torchbft vote``): vote for a membership change during a run."""
+"""``torchbft members``: vote for a membership change during a run."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import Annotated
 import msgspec
 import typer
 
-from torchbft.cli.member_files import find_member, read_untrusted, to_toml, write_atomic
 from torchbft.cli.membership_view import MembershipView, load_membership
 from torchbft.cli.options import Json, MemberName, RunFile
 from torchbft.cli.output import print_result
@@ -35,6 +34,7 @@ from torchbft.protocols.round.ledger.changes import (
     describe_change,
 )
 from torchbft.runfile.runnable import check_changeable
+from torchbft.signing.member_files import find_member, read_untrusted, to_toml, write_atomic
 from torchbft.storage import keystore
 from torchbft.storage.peer_keys import PeerKeys
 

@@ -3,21 +3,14 @@
 from __future__ import annotations
 
 import os
-import re
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, cast, get_args
+from typing import Annotated
 
 import typer
-from msgspec import UNSET
 
-from torchbft.net.ports import is_wildcard
-from torchbft.primitives.console import print_status
-from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.runspec import HOST, MAX_MEMBERS, EngineName, Member, RunSpec
-from torchbft.primitives.spelling import choices_hint
+from torchbft.primitives.runspec import MAX_MEMBERS
 from torchbft.runfile.builtin_tasks import names
-from torchbft.runfile.new_run import needs_rl_error
+from torchbft.signing.member_files import DEFAULT_RUN_FILE
 
 # These three lists repeat the registries in ``tensors`` so that ``--help`` need not load torch.
 # Tests keep them in sync.
@@ -33,15 +26,7 @@ CODECS = (
     *("mask[:KEY=VALUE,...]", "sparseloco[:KEY=VALUE,...]"),
 )
 
-ENGINES: tuple[str, ...] = get_args(EngineName)
 TASK_CHOICES = f"{', '.join(names())}, or your own as file.py:Class"
-DEFAULT_RUN_FILE = Path("run.toml")
-ROLES: Mapping[str, Mapping[str, bool]] = {
-    "both": {},
-    "learner": {"rollouts": False},
-    "worker": {"contributor": False},
-}
-"""The fields of a ``Member`` for each value of ``--role``."""
 
 
 def run_file_in(path: Path) -> Path:
@@ -99,74 +84,21 @@ LedgerName = Annotated[
 ]
 
 
-def check_choice(option: str, value: str, choices: tuple[str, ...]) -> None:
-    """Raise ConfigError unless ``value`` is one of ``choices``."""
-    if value not in choices:
-        raise ConfigError(
-            f"invalid value {value[:40]!r}",
-            code="invalid-choice",
-            where=option,
-            hint=choices_hint(value, choices),
-        )
-
-
-def check_dialable(host: str) -> None:
-    """Raise ConfigError unless ``--host`` is an address that other members could dial."""
-    if is_wildcard(host):
-        raise ConfigError(
-            f"{host} means all interfaces, so the other members cannot dial it",
-            code="wildcard-host",
-            where="--host",
-            hint="pass the name or IP address at which they reach this machine; the node then"
-            " binds all interfaces, unless you give torchbft join or invite --listen HOST:PORT",
-        )
-    if not host or re.match(HOST, host) is None:
-        what, hint = f"invalid host {host[:60]!r}", "use an ASCII name or an IP address"
-        raise ConfigError(what, code="invalid-host", where="--host", hint=hint)
-
-
-def parse_engine(name: str) -> EngineName:
-    """Return the consensus engine that ``--ledger`` names. Raises ConfigError if it is unknown."""
-    check_choice("--ledger", name, ENGINES)
-    return cast(EngineName, name)
-
-
-def installed_engine(name: str) -> EngineName:
-    """Like ``parse_engine``, but also raise ConfigError if the engine is not installed."""
-    if name == "cometbft":
-        from torchbft.cometbft.binary import find_binary
-
-        find_binary()
-    return parse_engine(name)
-
-
-def is_engine_missing(run: RunSpec, member: Member) -> bool:
-    """Return whether a member needs CometBFT and has none. Raises ConfigError for a wrong one."""
-    try:
-        installed_engine(run.ledger.kind if member.validator else "embedded")
-    except ConfigError as error:
-        if error.code != "cometbft-missing":
-            raise
-        return True
-    return False
-
-
-def install_missing_engine(run: RunSpec, member: Member) -> None:
-    """Build CometBFT if a member needs it and has none. Raises ConfigError if that fails."""
-    if is_engine_missing(run, member):
-        from torchbft.cometbft.install import install_cometbft
-
-        print_status("this run needs CometBFT, which is not installed")
-        print_status(f"installed {install_cometbft(print_status)}")
-
-
-def role_fields(role: str | None) -> Mapping[str, bool]:
-    """Return the fields of a member entry for ``--role``. Raises ConfigError if it is unknown."""
-    check_choice("--role", role or "both", tuple(ROLES))
-    return ROLES[role or "both"]
-
-
-def check_role(run: RunSpec, member: Member) -> None:
-    """Raise ConfigError if a member has a role that only reinforcement learning knows."""
-    if run.rl is UNSET and (member.rollouts is False or not member.contributor):
-        raise needs_rl_error("--role")
+RoundNumber = Annotated[
+    int | None,
+    typer.Option(
+        "--round",
+        metavar="N",
+        help="Take the model after this round, as torchbft status numbers it. Default: the last.",
+        min=0,
+    ),
+]
+Best = Annotated[bool, typer.Option("--best", help="Take the round with the best metric.")]
+BestMetric = Annotated[
+    str,
+    typer.Option(
+        "--metric",
+        metavar="[min:|max:]NAME",
+        help="With --best: the metric. Default: that of torchbft keep, or else the loss.",
+    ),
+]

@@ -15,9 +15,8 @@ from typing import Any
 
 import msgspec
 
-from torchbft.primitives.console import DEBUG_VARIABLE
-from torchbft.primitives.console import print_status as print_status
-from torchbft.primitives.errors import HaltError, StorageError, TorchbftError
+from torchbft.primitives.console import DEBUG_VARIABLE, print_status
+from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.printable import printable_lines
 
 
@@ -26,24 +25,22 @@ class ExitCode(IntEnum):
 
     OK = 0
     CHECK_FAILED = 1
-    """The command ran and a check failed, as in ``verify``, ``doctor``, ``sim`` or ``demo``."""
+    """A check failed, as in ``verify``, ``doctor``, ``sim`` or ``demo``, or the node died."""
     USAGE = 2
     """An option, the run file or a key is invalid, or the user's task raised an error."""
     HALTED = 3
-    """The run halted, or no round counted, because more than f peers failed."""
+    """The run halted, no round counted, or this member is no longer in the run."""
     STORAGE = 4
     """Persistent state cannot be read or written, for example a full disk or a corrupt log."""
     INTERNAL = 70
     """A bug in torchbft (``EX_SOFTWARE``)."""
     INTERRUPTED = 130
-    """Interrupted by Ctrl-C, after a clean shutdown."""
+    """Interrupted by Ctrl-C or ``torchbft leave``, after a clean shutdown."""
 
 
 def exit_code(error: TorchbftError) -> ExitCode:
     """Return the exit code for an error."""
-    if isinstance(error, HaltError):
-        return ExitCode.HALTED
-    return ExitCode.STORAGE if isinstance(error, StorageError) else ExitCode.USAGE
+    return ExitCode(error.exit_code)
 
 
 def outcome_exit_code(result: Mapping[str, Any]) -> ExitCode:

@@ -8,16 +8,17 @@ from pathlib import Path
 from msgspec import structs
 from msgspec.structs import replace
 
-from torchbft.cli.member_files import find_member, to_toml, write_atomic
-from torchbft.cli.options import check_dialable
-from torchbft.cli.output import print_result, print_status
+from torchbft.cli.output import print_result
 from torchbft.net.ports import format_address
 from torchbft.node.invitations.request import sign_request
+from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import parse_peer_id
 from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import MAX_PORT, Member, RunSpec, new_member
 from torchbft.protocols.round.ledger.changes import Replace, describe_change
+from torchbft.signing.member_entry import check_dialable
+from torchbft.signing.member_files import find_member, to_toml, write_atomic
 from torchbft.storage import keystore
 from torchbft.storage.lock import is_in_use
 from torchbft.storage.peer_keys import PeerKeys

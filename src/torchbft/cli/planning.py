@@ -122,7 +122,7 @@ class JobOptions:
     def with_task(self, spec: str) -> tuple[JobOptions, Task]:
         """Load a task, and add what it shows. Raises ConfigError if it is broken."""
         with report_if_slow("loading PyTorch and the task"), user_code_errors(spec):
-            from torchbft.pytorch.features.rl.task import Task as RlTask
+            from torchbft.features.rollouts.trainer.task import Task as RlTask
             from torchbft.pytorch.round.optimizers.kind import optimizer_profile
             from torchbft.pytorch.task import load_task
 

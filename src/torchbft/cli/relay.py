@@ -14,10 +14,11 @@ from typing import Annotated
 import typer
 
 from torchbft.cli.options import Json
-from torchbft.cli.output import print_result, print_status
+from torchbft.cli.output import print_result
 from torchbft.net.ports import format_address, is_loopback, listening_sockets, parse_address
 from torchbft.net.relay.certificate import RenewedCertificate
 from torchbft.net.relay.server import RelayServer
+from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.relay_url import parse_relay_url, relay_address
 from torchbft.primitives.runspec import load_run

@@ -9,14 +9,15 @@ from typing import Annotated
 import typer
 
 from torchbft.cli.options import Json, RunDirectory
-from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.cli.output import ExitCode, print_result
 from torchbft.cli.verify import describe_failure, print_problems
-from torchbft.report.accounts import accounts_view
+from torchbft.features.audit.view import audit_view
+from torchbft.features.credit.view import accounts_view
+from torchbft.features.gossip.view import gossip_view
+from torchbft.primitives.console import print_status
 from torchbft.report.accusations import ledger_accusations, unverified_reports
-from torchbft.report.audits import audit_view
 from torchbft.report.compression import compression_stats
 from torchbft.report.consensus_stats import consensus_stats
-from torchbft.report.gossip import gossip_view
 from torchbft.report.health import health_of
 from torchbft.report.run_view import LEDGER, UNSIGNED, load_run_view
 from torchbft.report.standings import standings_view

@@ -9,8 +9,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from torchbft.cli.member_files import find_member, read_untrusted, to_toml, write_atomic
-from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
+from torchbft.cli.options import Json, MemberName, RunFile
 from torchbft.cli.output import print_result
 from torchbft.node.invitations.request import (
     MAX_REQUEST_BYTES,
@@ -24,6 +23,13 @@ from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import Member, RunSpec, load_run
 from torchbft.primitives.toml import decode_toml, read_text
 from torchbft.runfile.runnable import stake_seat_hint
+from torchbft.signing.member_files import (
+    DEFAULT_RUN_FILE,
+    find_member,
+    read_untrusted,
+    to_toml,
+    write_atomic,
+)
 from torchbft.storage.keystore import create_rotated_key, save_contact
 from torchbft.storage.peer_keys import PeerKeys
 

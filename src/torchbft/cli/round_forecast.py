@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from torchbft.primitives.estimates import format_estimate
 from torchbft.primitives.machine import LocalSettings
 from torchbft.primitives.runspec import RunSpec
-from torchbft.report.formatting import format_bytes
+from torchbft.primitives.wording import format_bytes, format_estimate, plural
 from torchbft.report.resources import CHECKPOINT_T, FLOAT32_BYTES, Forecast
 from torchbft.runfile.planner import timing
 from torchbft.runfile.planner.codecs import profile_of
@@ -43,7 +42,7 @@ class RoundForecast:
         links = ", ".join(
             f"{format_estimate(x)} at {k} Mbit/s" for k, x in self.exchange_seconds.items()
         )
-        threads = f"{self.threads} thread" + "s" * (self.threads > 1)
+        threads = plural(self.threads, "thread")
         node = format_estimate(self.node_seconds)
         time = f"the exchange takes {links}; then the node takes {node} on {threads}"
         if self.screening_cpu_seconds:

@@ -11,11 +11,11 @@ from typing import Annotated, Any, get_args
 import msgspec
 import typer
 
-from torchbft.cli.options import CODECS, RULES, STAGES, check_choice
-from torchbft.primitives.diversity import PRIVATE_RULE
+from torchbft.cli.options import CODECS, RULES, STAGES
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.rl import MAX_STALENESS, Rl
 from torchbft.primitives.runspec import Audit, Gossip, MemberWeights, TopologyName
+from torchbft.primitives.spelling import check_choice
 from torchbft.runfile.new_run import NEW_GOSSIP_RULE, RunSettings
 from torchbft.runfile.runnable import LARGE_RUN_RULE
 
@@ -30,7 +30,6 @@ PRESETS: dict[str, dict[str, Any]] = {
         "adaptive_steps": True,
         "light_members": True,
     },
-    "diverse": {"rule": PRIVATE_RULE},
     "fedavg": {"rule": "mean", "trust_all": True, "screening": False},
 }
 """The values that each preset gives to the options that the command line omits."""
@@ -46,8 +45,7 @@ class RunOptions:
             metavar="NAME",
             help="public: a network that anyone may join, with compression, overlap, unequal"
             " steps, light members, audits, pay and granted seats. fedavg: plain federated"
-            " averaging, which trusts every member. diverse: the defaults for private data. Other"
-            " options override a preset.",
+            " averaging, which trusts every member. Other options override a preset.",
         ),
     ] = ""
     rounds: Annotated[int, typer.Option(help="Number of training rounds.", min=1)] = (
@@ -167,7 +165,6 @@ class RunOptions:
         settings["audit"] = _audit_table(self.audit_rate, self.exact, self.audit_tolerances)
         settings["public"] = self.preset == "public"
         settings["plain_outer"] = self.preset == "fedavg"
-        settings["excuse_dilution"] = self.preset == "diverse"
         settings["member_weights"] = _member_weights(self.member_weight or [])
         if settings["public"] and not self.audit_rate:
             what, hint = (

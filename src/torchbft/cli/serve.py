@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from torchbft.cli.member_files import find_member
 from torchbft.cli.options import Json, MemberName
 from torchbft.cli.serve_ranks import local_ranks, run_front, run_local_rank, run_worker
 from torchbft.net.ports import check_port, free_ports, is_loopback, parse_address
@@ -23,6 +22,7 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.keys import load_key
 from torchbft.primitives.runspec import load_run
 from torchbft.primitives.signals import sigterm_interrupts
+from torchbft.signing.member_files import find_member
 from torchbft.storage.peer_keys import KEY_FILES
 
 if TYPE_CHECKING:
@@ -140,7 +140,6 @@ def serve(
             stack.enter_context(local_ranks(child, peers, uses_transformers=not task))
         log_dir = log_dir or (run.parent if run else Path())
         modes = {"redundancy": redundancy, "shards_only": shards_only}
-        modes["is_local"] = Path(model).expanduser().exists()
         run_front(files, seat, modes, timeout, log_dir, (host, port), api_key, as_json=as_json)
 
 

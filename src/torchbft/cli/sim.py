@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import typer
 
 from torchbft.cli.options import Jobs, Json, Peers
-from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.cli.output import ExitCode, print_result
 from torchbft.primitives import formats
 from torchbft.primitives.children import safe_child_imports
+from torchbft.primitives.console import print_status
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.machine import usable_cores

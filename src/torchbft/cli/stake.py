@@ -11,26 +11,26 @@ from typing import Annotated
 import msgspec
 import typer
 
-from torchbft.cli.member_files import find_member, read_untrusted, to_toml, write_atomic
 from torchbft.cli.membership_view import load_membership
 from torchbft.cli.options import Json, MemberName, RunFile
 from torchbft.cli.output import print_result
+from torchbft.features.credit.ledger.accounts import MAX_UNITS
+from torchbft.features.credit.ledger.claims import Seat, StakeOrder, is_signed
+from torchbft.features.credit.ledger.records import SeatClaim
+from torchbft.features.credit.storage import order_result, save_order
 from torchbft.node.admin import wake_node
 from torchbft.primitives import wire
 from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.incentives import Stake
 from torchbft.primitives.printable import shell_path
-from torchbft.primitives.runspec import VOTED_DOMAIN, RunSpec, load_run, voted_body
+from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.toml import decode_toml
-from torchbft.protocols.round.features.credit.accounts import MAX_UNITS
-from torchbft.protocols.round.features.credit.claims import Seat, StakeOrder, is_signed, sign_claim
-from torchbft.protocols.round.features.credit.records import SeatClaim
-from torchbft.protocols.round.ledger.changes import Admit
+from torchbft.signing.claims import seat_claim
+from torchbft.signing.member_files import find_member, read_untrusted, to_toml, write_atomic
 from torchbft.storage import keystore
 from torchbft.storage.lock import is_in_use
 from torchbft.storage.peer_keys import PeerKeys
-from torchbft.storage.stake_orders import order_result, save_order
 
 MAX_APPLICATION_BYTES = 8 * 1024
 WAIT_SECONDS = 60.0
@@ -89,7 +89,7 @@ def stake(
         if new_key:
             keystore.create_rotated_key(directory)
         path = run_file.parent / f"{me}.seat.toml"
-        claim = _claim(run, directory, b"", applies=True)
+        claim = seat_claim(run, directory, b"", applies=True)
         write_atomic(path, to_toml(ApplicationFile(wire.encode(claim))))
         print_status(
             f"wrote {path}; any one member runs: torchbft stake {shell_path(run_file.name)} relay"
@@ -111,47 +111,6 @@ def stake(
         )
     is_done = submit_order(directory, order)
     print_result({"name": me, "done": is_done}, as_json=as_json, text=text if is_done else "")
-
-
-def own_claim(run_file: Path, name: str, address: bytes, *, applies: bool = True) -> bytes:
-    """Return the encoded claim that goes with this member's deposit on a chain.
-
-    Args:
-        run_file: Path of the run file.
-        name: The value of ``--name``.
-        address: The 20-byte address that deposits.
-        applies: Also apply for a contributor's seat, if stake buys one and the run file does not
-            list this member. False is for a newcomer that wants to be voted in as a validator.
-    """
-    run, (me, directory) = load_run(run_file), find_member(run_file, name)
-    is_open = isinstance(run.stake, Stake) and run.stake.admission == "stake"
-    is_new = all(member.name != me for member in run.members)
-    return wire.encode(_claim(run, directory, address, applies=applies and is_open and is_new))
-
-
-def _claim(run: RunSpec, directory: Path, address: bytes, *, applies: bool) -> SeatClaim:
-    identity = PeerKeys.load(directory).identity
-    if not applies:
-        return sign_claim(run.run_id, identity, address, None)
-    member, rotated = (
-        keystore.member_entry(run, directory, directory.name),
-        keystore.rotated_keys(directory),
-    )
-    voting = rotated[-1].public if rotated else bytes.fromhex(member.voting)
-    admit = Admit(
-        member.name,
-        identity.public,
-        voting,
-        identity.sign(VOTED_DOMAIN, voted_body(run.run_id, member.name, voting)),
-        member.host,
-        member.port,
-        power=1,
-        contributor=True,
-        validator=False,
-        ledger_id=member.ledger_id,
-        ledger_port=member.ledger_port,
-    )
-    return sign_claim(run.run_id, identity, address, admit)
 
 
 def _check_request(

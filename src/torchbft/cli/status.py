@@ -12,23 +12,24 @@ import msgspec
 import typer
 
 from torchbft.cli.options import Json, RunDirectory
-from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.cli.output import ExitCode, print_result
 from torchbft.cli.verify import describe_failure
+from torchbft.features.audit.view import audit_view
+from torchbft.features.gossip.view import describe_checks, gossip_view
+from torchbft.features.screening.view import abstentions, screening_view
 from torchbft.inference.serving_log import describe_summary, read_summary
 from torchbft.node.invitations.records import describe_open_invitations
+from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.printable import printable
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.protocols.abstentions import describe_abstention
 from torchbft.report.accusations import has_claim_of_proof, ledger_accusations, unverified_reports
-from torchbft.report.audits import audit_view
 from torchbft.report.consensus_stats import consensus_stats
-from torchbft.report.gossip import describe_checks, gossip_view
 from torchbft.report.health import health_of
 from torchbft.report.metrics import latest_metrics
 from torchbft.report.run_view import LEDGER, UNSIGNED, PeerView, RunView, load_run_view
-from torchbft.report.screening import abstentions, screening_view
 from torchbft.report.standings import describe_standings, standings_view
 from torchbft.runfile.runnable import serve_command
 from torchbft.storage.lock import is_in_use

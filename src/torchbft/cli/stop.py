@@ -7,15 +7,16 @@ from typing import Annotated
 
 import typer
 
-from torchbft.cli.member_files import check_node_running, find_member
 from torchbft.cli.membership_view import load_membership
-from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
-from torchbft.cli.output import print_result, print_status
+from torchbft.cli.options import Json, MemberName, RunFile
+from torchbft.cli.output import print_result
 from torchbft.cli.void import PICKUP_SECONDS
 from torchbft.node import admin
+from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import load_run
 from torchbft.runfile.runnable import check_trains
+from torchbft.signing.member_files import DEFAULT_RUN_FILE, check_node_running, find_member
 from torchbft.storage.keystore import member_entry
 
 

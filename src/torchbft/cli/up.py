@@ -17,9 +17,8 @@ from torchbft.cli.options import (
     Peers,
     Seed,
     Workers,
-    installed_engine,
 )
-from torchbft.cli.output import outcome_exit_code, print_result, print_status
+from torchbft.cli.output import outcome_exit_code, print_result
 from torchbft.cli.planning import (
     InnerOptimizer,
     JobOptions,
@@ -34,11 +33,13 @@ from torchbft.cli.up_script import SCRIPT_OPTIONS, ScriptOptions, up_script
 from torchbft.local.fit import Footprint, fit_lines
 from torchbft.local.outcome import assess_run, describe_compression
 from torchbft.local.swarm import SwarmPlan, create_local_run, new_run_directory, run_swarm
+from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.user_code import user_code_errors
 from torchbft.runfile.new_run import AUTO_CODECS
 from torchbft.runfile.planner.summary import PlanSummary
 from torchbft.runfile.planner.timing import TYPICAL_LINK
+from torchbft.signing.engines import installed_engine
 
 TIME_LIMIT_SECONDS = 7 * 86_400.0
 """One week, so that a forgotten run stops eventually."""

@@ -10,11 +10,11 @@ from dataclasses import dataclass, fields
 import typer
 
 from torchbft.cli.run_options import RunOptions, given_options
-from torchbft.cli.run_summary import changed_settings
 from torchbft.local.swarm import SwarmPlan
 from torchbft.primitives.runspec import Data, RunSpec
 from torchbft.runfile.planner.summary import PlanSummary
 from torchbft.runfile.runnable import DEFAULT_RULE_MEMBERS, with_large_run_rule
+from torchbft.signing.changes import changed_settings
 
 ROUND_OPTIONS = ("rounds", "inner_steps")
 

@@ -10,7 +10,9 @@ import typer
 
 from torchbft.cli.chain import check_anchors
 from torchbft.cli.options import Json, RunDirectory
-from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.cli.output import ExitCode, print_result
+from torchbft.primitives.console import print_status
+from torchbft.primitives.wording import plural
 from torchbft.verify.findings import Verdict
 from torchbft.verify.run_directory import check_holds_run
 
@@ -26,6 +28,9 @@ def verify(
             metavar="RPC_URL", help="Also compare the run with the checkpoints in its contract."
         ),
     ] = "",
+    ledger_only: Annotated[
+        bool, typer.Option("--ledger-only", help="Check only the signed log, and no model.")
+    ] = False,
 ) -> None:
     """Verify a run offline, without trusting any member.
 
@@ -33,8 +38,8 @@ def verify(
     certificates. Then it repeats the aggregation of each round and compares the resulting model
     root with the one that a quorum signed. Exits with 1 and prints the location of any problem.
 
-    It names the newest checkpoint that passed, with its member, round and root. If DIR has no
-    checkpoint, it says that only the ledger was verified.
+    It names the newest checkpoint that passed, with its member, round and root. A finished run
+    fails unless its last model is stored or can be rebuilt, and a halted run exits with 3.
 
     Rounds that cannot be replayed are listed: those that the members in DIR missed, and those
     pruned under the disk budget. Their signed roots are still checked. Anyone can fabricate a
@@ -44,14 +49,15 @@ def verify(
     """
     from torchbft.report.standings import describe_standings
     from torchbft.verify.run import verify as verify_run
+    from torchbft.verify.run import verify_ledger
 
     check_holds_run(run_dir)
-    verdict = verify_run(run_dir)
+    verdict = verify_ledger(run_dir) if ledger_only else verify_run(run_dir)
     anchored = check_anchors(run_dir, verdict, anchor) if anchor and verdict.ok else None
     if anchored is not None:
         verdict = replace(verdict, problems=anchored.problems)
     print_problems(verdict)
-    for note in filter(None, (verdict.left_out, verdict.unchecked)):
+    for note in filter(None, ("" if ledger_only else verdict.left_out, verdict.unchecked)):
         print_status(f"note: {note}")
     if verdict.ok and not verdict.finished:
         print_status(f"note: {UNFINISHED}")
@@ -64,6 +70,7 @@ def verify(
     data = {
         "ledger_verified": verdict.ok,
         "finished": verdict.finished,
+        "halted": verdict.halted,
         "checked": verdict.checked,
         "run_id": verdict.run_id,
         "head": verdict.head if verdict.ok else "",
@@ -83,8 +90,11 @@ def verify(
         data["accounts"] = verdict.accounts.accounts
     text = describe_failure(verdict)
     if verdict.ok:
-        what = "verified" if verdict.model else "verified the ledger only"
-        text = f"{what}: run {verdict.run_id}: {counts}\n{verdict.model_summary}"
+        what = "verified the ledger only" if ledger_only else "verified"
+        if not verdict.finished:
+            what += ", but the run has halted" if verdict.halted else " so far"
+        text = f"{what}: run {verdict.run_id}: {counts}"
+        text += "" if ledger_only else f"\n{verdict.model_summary}"
         for key, one in verdict.summaries.items():
             text += f"\n{key}: {one.describe()}" if hasattr(one, "describe") else ""
         text += "".join(f"\n{line}" for line in describe_standings(verdict.standings))
@@ -94,6 +104,8 @@ def verify(
     print_result(data, as_json=as_json, text=text)
     if not verdict.ok:
         raise typer.Exit(ExitCode.CHECK_FAILED)
+    if verdict.halted and not ledger_only:
+        raise typer.Exit(ExitCode.HALTED)
 
 
 def print_problems(verdict: Verdict) -> None:
@@ -109,4 +121,4 @@ def describe_failure(verdict: Verdict) -> str:
     if verdict.problems[0].code == "not-started":
         return "nothing to verify yet: the run has not started"
     count, first = len(verdict.problems), verdict.problems[0].where
-    return f"NOT verified: {count} problem{'s' if count > 1 else ''}, first in {first}"
+    return f"NOT verified: {plural(count, 'problem')}, first in {first}"

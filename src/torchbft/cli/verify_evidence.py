@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from torchbft.cli.options import Json
-from torchbft.cli.output import ExitCode, print_error, print_result, print_status
-from torchbft.primitives.console import report_if_slow
+from torchbft.cli.output import ExitCode, print_error, print_result
+from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.user_code import user_code_errors
@@ -17,7 +17,7 @@ from torchbft.runfile.runnable import builtin_task
 from torchbft.storage.peer_keys import WEIGHTS_FILE
 
 if TYPE_CHECKING:
-    from torchbft.pytorch.features.audit.evidence import EvidenceFile
+    from torchbft.features.audit.trainer.evidence import EvidenceFile
 
 
 def verify_evidence(
@@ -44,7 +44,7 @@ def verify_evidence(
     Example: torchbft verify-evidence run/peers/peer-1/evidence/peer-3.evidence --task task.py:Mine
     """
     with report_if_slow("loading PyTorch"):
-        from torchbft.pytorch.features.audit.evidence import read_evidence
+        from torchbft.features.audit.trainer.evidence import read_evidence
 
     try:
         evidence = read_evidence(file)
@@ -121,10 +121,10 @@ def _weights_directory(file: Path) -> Path:
 
 
 def _replay(evidence: EvidenceFile, spec: str, folder: Path) -> str | None:
+    from torchbft.features.audit.trainer.evidence import find_fault
+    from torchbft.features.audit.trainer.replica import Replica
+    from torchbft.features.audit.trainer.trial import check_exact_version, check_replayable
     from torchbft.pytorch.data import check_dataset
-    from torchbft.pytorch.features.audit.evidence import find_fault
-    from torchbft.pytorch.features.audit.replica import Replica
-    from torchbft.pytorch.features.audit.trial import check_exact_version, check_replayable
     from torchbft.pytorch.task import load_task
 
     run, spec = evidence.run, spec or _builtin_task(evidence.run)

@@ -9,9 +9,10 @@ import msgspec
 import typer
 
 from torchbft.cli.options import Json, run_file_in
-from torchbft.cli.output import ExitCode, print_error, print_result, print_status
+from torchbft.cli.output import ExitCode, print_error, print_result
 from torchbft.inference.receipts.client import VerifiedAnswer, single_signer_warning, verify_answer
 from torchbft.inference.receipts.contradictions import find_contradiction, is_same_question
+from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError, DecodeError, ReceiptError
 from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.runspec import RunSpec, load_run

@@ -7,12 +7,13 @@ from typing import Annotated
 
 import typer
 
-from torchbft.cli.member_files import check_node_running, find_member
 from torchbft.cli.membership_view import load_membership
-from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
-from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.cli.options import Json, MemberName, RunFile
+from torchbft.cli.output import ExitCode, print_result
 from torchbft.node import admin
+from torchbft.primitives.console import print_status
 from torchbft.primitives.runspec import load_run
+from torchbft.signing.member_files import DEFAULT_RUN_FILE, check_node_running, find_member
 
 PICKUP_SECONDS = 5.0
 """Time for the node to read the request. A running node does so at once, a starting one never."""

@@ -21,6 +21,8 @@ from torchbft.cometbft.engine import CometBftEngine
 from torchbft.cometbft.forwarding import LedgerForwarder
 from torchbft.cometbft.genesis import chain_genesis, genesis_document
 from torchbft.cometbft.home import HOME_DIRNAME, CometBftHome
+from torchbft.cometbft.protocol.evidence import evidence_in
+from torchbft.cometbft.protocol.messages import ChainRecord, address_of
 from torchbft.cometbft.rpc.client import RpcClient, RpcError, SubmitResult
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG, BlockFollower
 from torchbft.cometbft.sync.light_client import LightClient, NullRpcClient
@@ -33,8 +35,6 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.trusted_head import TrustedHead
-from torchbft.protocols.cometbft.evidence import evidence_in
-from torchbft.protocols.cometbft.messages import ChainRecord, address_of
 from torchbft.protocols.peer import EngineStarted, create_application
 from torchbft.protocols.round.ledger.application import RoundApplication
 from torchbft.protocols.round.ledger.queries import unknown_members

@@ -11,8 +11,8 @@ import os
 import shutil
 from pathlib import Path
 
+from torchbft.cometbft.protocol.varint import decode_varint
 from torchbft.primitives.errors import ConfigError, DecodeError
-from torchbft.protocols.cometbft.varint import decode_varint
 
 COMETBFT_VERSION = "v0.40.0"
 """Pinned, because this package relies on behaviour of this version. The Makefile has it too."""

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from google.protobuf.message import Message
 
+from torchbft.cometbft.protocol.varint import decode_varint, encode_varint
 from torchbft.primitives.errors import DecodeError
-from torchbft.protocols.cometbft.varint import decode_varint, encode_varint
 
 MAX_REQUEST_BYTES = 16 * 1024 * 1024
 """Fits the largest request: CometBFT passes on any snapshot chunk of up to 16 MB from a peer."""

@@ -11,13 +11,13 @@ import base64
 import json
 from typing import Any
 
+from torchbft.cometbft.protocol.checks import Genesis
+from torchbft.cometbft.protocol.hashes import consensus_hash
+from torchbft.cometbft.protocol.messages import CometValidator, address_of, chain_id_of
 from torchbft.cometbft.rpc.responses import ED25519, parse_time
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Member, RunSpec
 from torchbft.primitives.wire import encode
-from torchbft.protocols.cometbft.checks import Genesis
-from torchbft.protocols.cometbft.hashes import consensus_hash
-from torchbft.protocols.cometbft.messages import CometValidator, address_of, chain_id_of
 from torchbft.protocols.round.ledger.state import GenesisConfig
 
 GENESIS_TIME = "2024-01-01T00:00:00Z"

@@ -63,7 +63,6 @@ class CallResult:
         excluded: Why each other member's contribution did not.
         failure: Why the call failed, or empty.
         risk: See ``CallDecided``.
-        disputed: See ``CallDecided``.
         result: The flat result. For a sliced reduce-scatter, only this member's slice.
         rows: For a gather, the flat contribution of each accepted member.
         reveals: The signed reveal of each accepted member.
@@ -73,15 +72,9 @@ class CallResult:
     excluded: Mapping[PeerId, str] = field(default_factory=dict)
     failure: str = ""
     risk: float = 0.0
-    disputed: tuple[int, ...] = ()
     result: Tensor | None = None
     rows: Mapping[PeerId, Tensor] = field(default_factory=dict)
     reveals: Mapping[PeerId, bytes] = field(default_factory=dict)
-
-    @property
-    def openings(self) -> Mapping[PeerId, bytes]:
-        """The released name of ``reveals``."""
-        return self.reveals
 
 
 class CollectiveHost:
@@ -150,7 +143,6 @@ class CollectiveHost:
         number: int,
         spec: CallSpec,
         vector_D: Tensor | None,
-        logical_part: int = 0,
         into_D: Tensor | None = None,
     ) -> asyncio.Future[CallResult]:
         """Start a collective call, and return a future for its result.
@@ -160,7 +152,6 @@ class CollectiveHost:
             spec: The collective, its operation and its mode.
             vector_D: This member's flat CPU tensor, or None. It must not be modified afterwards. In
                 the sliced modes it may be once the call is over, because nobody fetches it then.
-            logical_part: The logical part that this member computes.
             into_D: Receives the result. In the sliced modes it may share memory with ``vector_D``.
         """
         future: asyncio.Future[CallResult] = self._loop.create_future()
@@ -186,7 +177,7 @@ class CollectiveHost:
                 self._parts.hold(
                     number, leaves[32 * part : 32 * part + 32], arithmetic.as_bytes(piece)
                 )
-            self._effects.feed(BeginCall(number, spec, leaves, valid, logical_part))
+            self._effects.feed(BeginCall(number, spec, leaves, valid))
 
         self._in_thread(number, prepare, begin)
         return future
@@ -295,7 +286,6 @@ class CollectiveHost:
             decided.excluded,
             decided.failure,
             decided.risk,
-            decided.disputed,
         )
         spec = self._spec(decided.call)
         if spec != self._specs[decided.call]:

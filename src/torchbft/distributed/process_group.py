@@ -50,12 +50,9 @@ from torchbft.distributed.allreduce.machine import SLOWEST_BYTES_PER_SECOND
 from torchbft.distributed.allreduce.messages import SLICED, CallSpec
 from torchbft.distributed.allreduce.peer import CollectiveTimeouts
 from torchbft.distributed.allreduce.state import RankGroup
-from torchbft.distributed.collective_calls import CHECKS as CHECKS
-from torchbft.distributed.collective_calls import RULE as RULE
 from torchbft.distributed.collective_calls import GroupOptions as GroupOptions
-from torchbft.distributed.collective_calls import Mode as Mode
+from torchbft.distributed.collective_calls import Mode, exclusion_note
 from torchbft.distributed.collective_calls import Result as Result
-from torchbft.distributed.collective_calls import exclusion_note
 from torchbft.distributed.host import CallResult, CollectiveHost
 from torchbft.distributed.operations import BARRIER, Operations
 from torchbft.distributed.reductions import (
@@ -157,7 +154,6 @@ class ProcessGroupBFT(Operations):
         self.reductions = Reductions(self, FaultModel(size).f)
         self.transfers = Transfers(self, self._node.mailbox, self._thread.loop, pace.timeout)
         self.broadcasts, self.pace = self._node.broadcasts, pace
-        self.bulletins = self.broadcasts  # released name
         objects.install(_trusted_globals)
         atexit.register(self.shutdown)
 
@@ -200,7 +196,6 @@ class ProcessGroupBFT(Operations):
         self,
         spec: CallSpec,
         tensor: Tensor | None,
-        logical_part: int = 0,
         into: Tensor | None = None,
         *,
         warn: bool = True,
@@ -212,7 +207,6 @@ class ProcessGroupBFT(Operations):
             spec: The operation. All ranks must pass the same one.
             tensor: This rank's input, if it has one. Do not modify it until the call is done,
                 except in the commitment mode, which copies it.
-            logical_part: In the replicated mode, the term that ``tensor`` is.
             into: A contiguous tensor to receive a reduction's result. May be ``tensor``.
             warn: Warn of each excluded rank, once per reason.
             may_overflow: If NaN or Inf exclude too many ranks, return NaN instead of failing, so
@@ -233,7 +227,7 @@ class ProcessGroupBFT(Operations):
             self.check_open()
             self._calls += 1
             output = None if into is None else arithmetic.flatten_to_cpu(into)
-            start = partial(self._node.call, self._calls, spec, vector, logical_part, output)
+            start = partial(self._node.call, self._calls, spec, vector, output)
             return self._thread.run(self._call(self._calls, spec, start, warn, may_overflow))
 
     def check_open(self) -> None:
@@ -533,48 +527,3 @@ def all_reduce(
     outcome = bft.call(spec, tensor, into=as_output(tensor)).result()
     write_tensor(tensor, outcome.result)
     return bft.result(outcome)
-
-
-def replicated_sum(
-    compute: Callable[[int], Tensor], parts: int, group: dist.ProcessGroup | None = None
-) -> tuple[Tensor, Result]:
-    """Sum ``compute(0)`` to ``compute(parts - 1)`` exactly, despite f Byzantine ranks.
-
-    At least f+1 ranks compute each term. If they disagree, all ranks compute it, which identifies
-    those that were wrong.
-
-    Args:
-        compute: Returns one term. It must be bitwise reproducible on all honest ranks, and all
-            terms must have the same shape and dtype.
-        parts: The number of terms.
-        group: A process group of the ``torchbft`` backend; by default the default group.
-
-    Returns:
-        The sum, and the ranks that were excluded.
-
-    Raises:
-        HaltError: No f+1 ranks agree on a term.
-    """
-    bft = get_process_group(group)
-    per_call = bft.size() // FaultModel(bft.size()).one_honest
-    waiting = [list(range(parts))[start : start + per_call] for start in range(0, parts, per_call)]
-    total, value, excluded = torch.zeros(()), torch.zeros(()), dict[int, str]()
-    while waiting:
-        batch = waiting.pop(0)
-        own_part = bft.rank() * len(batch) // bft.size()
-        value = compute(batch[own_part])
-        spec = bft.spec("all_reduce", "sum", value, "replicated")
-        outcome = bft.call(replace(spec, logical_parts=len(batch)), value, own_part).result()
-        if outcome.disputed and len(batch) == 1:
-            raise HaltError(f"no f+1 ranks agree on part {batch[0]}", code="no-agreement")
-        if not outcome.disputed:
-            excluded |= bft.result(outcome).excluded
-        waiting += [[batch[part]] for part in outcome.disputed]
-        if outcome.result is not None:
-            total = total.to(value.dtype) + outcome.result
-    ranks = tuple(rank for rank in range(bft.size()) if rank not in excluded)
-    return total.view(value.shape), Result(ranks, excluded, 0.0)
-
-
-StrangersGroup = ProcessGroupBFT  # released name
-strangers = get_process_group  # released name

@@ -255,11 +255,6 @@ def weights_digest(files: list[Path]) -> bytes:
     return sha256("serve/weights", *sorted(digests))
 
 
-def is_causal_lm(folder: Path) -> bool:
-    """Return whether a ``transformers`` directory holds a model that generates text."""
-    return _auto_name(folder) != "AutoModel"
-
-
 def _auto_name(folder: Path) -> str:
     from transformers.models.auto import modeling_auto as auto
 

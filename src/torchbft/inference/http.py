@@ -84,7 +84,7 @@ class InferenceApp:
         self._submit = submit or (lambda job, request, body: jobs.put(job))
         self._offering, self._jobs, self._key = offering, jobs, api_key
         self._is_open, self._active = is_exposed and api_key is None, 0
-        self._created, self._has_warned = int(time.time()), False
+        self._created = int(time.time())
         self._tokenizer_thread = ThreadPoolExecutor(1)  # tokenizers are not thread-safe
         served = offering.served
         posts: list[tuple[str, type[api.ApiRequest], object]] = [
@@ -153,9 +153,6 @@ class InferenceApp:
         job, is_streaming, events = None, False, _Events()
         try:
             job = await loop.run_in_executor(self._tokenizer_thread, request.job, self._offering)
-            if job.warning and not self._has_warned:
-                self._has_warned = True
-                _log.warning("warning: %s (logged only once)", job.warning)
             job.emit = lambda event: loop.call_soon_threadsafe(events.put_nowait, event)
             self._submit(job, request, body)
             streams = isinstance(request, api.TextRequest) and request.stream

@@ -162,7 +162,6 @@ class Job:
         emit: Receives pieces of text, and then None or an error. Rank 0's thread calls it.
         embeddings: The result (B, E).
         assurance: How the result was verified.
-        warning: Added to the response, unless it is empty.
         is_alone: It must not share a batch, since one that it was in has failed.
         is_cancelled: The client has gone.
         interruptions: How often the group of ranks broke up while computing it.
@@ -180,7 +179,6 @@ class Job:
     emit: Callable[[TextPiece | RequestError | None], Any] = lambda event: None
     embeddings: Tensor | None = None
     assurance: Assurance = field(default_factory=Assurance)
-    warning: str = ""
     is_alone: bool = False
     is_cancelled: bool = False
     interruptions: int = 0

@@ -18,6 +18,7 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
+from torchbft.features.rollouts.trainer.model_settings import declared_context
 from torchbft.inference.checkpoint import (
     ModelFiles,
     check_model_directory,
@@ -36,7 +37,6 @@ from torchbft.inference.sentence_modules import (
 from torchbft.inference.tensor_parallel.kv_cache import NAMES, cache_argument
 from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.errors import ConfigError
-from torchbft.pytorch.features.rl.model_settings import declared_context
 from torchbft.pytorch.pretrained import date_options
 from torchbft.pytorch.task import load_task
 from torchbft.tensors.layout import StateLayout

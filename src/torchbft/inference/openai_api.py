@@ -99,7 +99,6 @@ class Offering:
         peers: The number of ranks.
         redundancy: The default committee size, or 0 for tensor parallelism.
         shards_only: Reject requests for redundancy, for which ranks must hold the whole model.
-        is_local: The model was given as a path, not as a hub name.
         has_keys: A run file lists the ranks' keys, so they can sign receipts.
     """
 
@@ -108,7 +107,6 @@ class Offering:
     peers: int
     redundancy: int = 0
     shards_only: bool = False
-    is_local: bool = False
     has_keys: bool = False
 
     @property
@@ -151,8 +149,7 @@ class Offering:
         }
         if job.has_scores and not job.receipt:
             assurance["unchecked"] = ["logprobs"]
-        fields = {"excluded": outliers, "risk": done.risk, "assurance": assurance}
-        return fields | ({"warning": job.warning} if job.warning else {})
+        return {"excluded": outliers, "risk": done.risk, "assurance": assurance}
 
 
 class ApiRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -173,21 +170,12 @@ class ApiRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         job = Job(name, offering.choose_redundancy(self.redundancy), **chosen)
         if self.receipt and self.redundancy is None and not offering.shards_only:
             job.is_drafted, job.redundancy = True, 0
-        try:
-            offering.check_name(self.model)
-        except RequestError as error:
-            if self.receipt or not (offering.is_local and self._accepts_any_model(offering.served)):
-                raise
-            job.warning = f"{error}, which gave this answer"
+        offering.check_name(self.model)
         try:
             self._fill(job, offering.served)
         except UserCodeError as error:
             raise _invalid("invalid_input", f"cannot tokenize the input: {error}") from None
         return job
-
-    def _accepts_any_model(self, served: Served) -> bool:
-        """Return whether release 0.1.0 served this request, whatever ``model`` it named."""
-        return False
 
     def _fill(self, job: Job, served: Served) -> None:
         raise NotImplementedError
@@ -227,9 +215,6 @@ class EmbeddingsRequest(ApiRequest, kw_only=True):
     encoding_format: Literal["float", "base64"] = "float"
     dimensions: Annotated[int, Meta(ge=1)] | None = None
     id_prefix: ClassVar[str] = "embd"
-
-    def _accepts_any_model(self, served: Served) -> bool:
-        return True
 
     def _fill(self, job: Job, served: Served) -> None:
         assert served.encoder is not None
@@ -418,9 +403,6 @@ class CompletionRequest(TextRequest, kw_only=True):
     logprobs: _TopCount | bool = False
     id_prefix: ClassVar[str] = "cmpl"
     objects: ClassVar[tuple[str, str]] = ("text_completion", "text_completion")
-
-    def _accepts_any_model(self, served: Served) -> bool:
-        return not isinstance(served.generator, LanguageModel)
 
     def _fill(self, job: Job, served: Served) -> None:
         generator, texts = served.generator, _split_texts(self.prompt, MAX_ROWS, "prompt")

@@ -10,7 +10,6 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -18,6 +17,7 @@ import msgspec
 
 from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.printable import printable
+from torchbft.primitives.wording import first_few, format_time
 
 FILE = "serving.jsonl"
 MAX_BYTES = 8 << 20
@@ -109,8 +109,6 @@ def describe_summary(summary: dict[str, Any]) -> str:
     lines = [f"a server's events, from the unsigned log {summary['log']}"]
     lines.append(f"outliers: {', '.join(counts) or 'none'}")
     for event in summary["events"]:
-        when = datetime.fromtimestamp(event.at, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
-        more = f" and {len(event.requests) - 1} more" if len(event.requests) > 1 else ""
-        request = f" [{event.mode}, {event.requests[0]}{more}]" if event.requests else ""
-        lines.append(f"  {when}  {event}{request}")
+        request = f" [{event.mode}, {first_few(event.requests)}]" if event.requests else ""
+        lines.append(f"  {format_time(event.at)}  {event}{request}")
     return "\n".join(lines)

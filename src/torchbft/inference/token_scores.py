@@ -14,11 +14,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from torchbft.features.rollouts.trainer.sampling import forward
 from torchbft.inference.decoding import PREFILL_TOKENS, Continuation
 from torchbft.inference.models import Generator, LanguageModel, Served
 from torchbft.inference.tensor_parallel.sharding import StoredLinear
 from torchbft.primitives.wire import Count, Wire
-from torchbft.pytorch.features.rl.sampling import forward
 
 MIN_LOG_PROB = -9999.0
 """What the OpenAI API reports for an impossible token."""

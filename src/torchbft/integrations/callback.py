@@ -24,12 +24,11 @@ from torchbft.primitives.metric_names import validation_metric
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.classes.prior import ClassPrior
 from torchbft.pytorch.data import MapStyle
-from torchbft.pytorch.features.extension import LossFunction
-from torchbft.pytorch.features.loop_step import LoopStep
+from torchbft.pytorch.extensions.base import LossFunction
+from torchbft.pytorch.extensions.loop_step import LoopStep
 from torchbft.pytorch.loading.loader_parts import loader_batch_size
 from torchbft.pytorch.loading.rehearsal import Rehearsal, own_data
-from torchbft.pytorch.round.evaluation import Measured
-from torchbft.pytorch.round.measurement import Measurement, numbers_in
+from torchbft.pytorch.round.measurement import Measured, Measurement, numbers_in
 from torchbft.pytorch.round.script.visible import with_loss_parameters
 from torchbft.pytorch.session import Swarm, join
 from torchbft.pytorch.tuning.own_model import OwnModel

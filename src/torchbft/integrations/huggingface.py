@@ -25,10 +25,9 @@ from torchbft.integrations.callback import (
     missing_extra,
     reject_conflicts,
 )
-from torchbft.integrations.callback import RESUME_HINT as RESUME_HINT
 from torchbft.integrations.patching import replacing
 from torchbft.integrations.trainer_step import follow_run, trainer_step
-from torchbft.primitives.errors import MisuseError
+from torchbft.primitives.errors import MisuseError, UnfinishedError
 from torchbft.pytorch.export.configuration import tokenizer_of
 from torchbft.pytorch.loading.rehearsal import Rehearsal
 from torchbft.pytorch.round.script.visible import stateful_attributes
@@ -178,8 +177,15 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Count the optimizer step. This runs before the Trainer evaluates or saves."""
         state.epoch = state.global_step / self.run.training.inner_steps
-        if not self._step():
-            return
+        try:
+            if not self._step():
+                return
+        except UnfinishedError as error:
+            # SIGTERM can stop the node before the Trainer's own handler asks for its checkpoint.
+            if args.enable_jit_checkpoint and error.over.status == "stopped":
+                self._follow_run(state, control)
+                self._trainer._save_checkpoint(self._trainer.model, trial=None)
+            raise
         self._catch_up(state, control)
         control.should_epoch_stop = True
         if state.global_step >= state.max_steps:
@@ -204,10 +210,6 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
         if state.global_step == self._handled:
             control.should_evaluate = control.should_save = False
         self._handled = state.global_step
-        # SIGTERM can stop the node before the Trainer's own handler asks for its checkpoint.
-        over = self._joined().over
-        if args.enable_jit_checkpoint and over is not None and over.status == "stopped":
-            control.should_save = True
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         """Report the evaluation's metrics."""

@@ -17,7 +17,6 @@ from torchbft.integrations.callback import (
     missing_extra,
     reject_conflicts,
 )
-from torchbft.integrations.callback import RESUME_HINT as RESUME_HINT
 from torchbft.pytorch.loading.rehearsal import Rehearsal
 from torchbft.pytorch.round.script.visible import stateful_attributes
 

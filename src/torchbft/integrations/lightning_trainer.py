@@ -17,7 +17,7 @@ from lightning.pytorch.utilities import rank_zero_warn
 from torchbft.integrations.patching import replacing
 from torchbft.integrations.state_file import is_storable
 from torchbft.pytorch.data import Batch
-from torchbft.pytorch.features.loop_step import LoopStep, source_of
+from torchbft.pytorch.extensions.loop_step import LoopStep, source_of
 from torchbft.pytorch.loading.loader_parts import dataset_and_collate
 from torchbft.pytorch.session import Swarm
 

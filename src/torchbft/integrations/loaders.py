@@ -12,7 +12,7 @@ from torch.utils.data import (
 )
 
 from torchbft.primitives.errors import ConfigError
-from torchbft.pytorch.features.observed_loop import DataChoice
+from torchbft.pytorch.extensions.observed_loop import DataChoice
 from torchbft.pytorch.loading.loader_parts import batch_sampler_of, indexing_error, loader_options
 from torchbft.pytorch.loading.seeded import SeededDataset, seeded_indices
 from torchbft.pytorch.loading.streams import Passes, fail_when_exhausted

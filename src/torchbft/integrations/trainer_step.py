@@ -10,7 +10,7 @@ from typing import Any
 
 from torchbft.integrations.patching import replacing
 from torchbft.pytorch.data import Batch
-from torchbft.pytorch.features.loop_step import LoopStep, source_of
+from torchbft.pytorch.extensions.loop_step import LoopStep, source_of
 from torchbft.pytorch.loading.loader_parts import dataset_and_collate
 from torchbft.pytorch.session import Swarm
 

@@ -67,7 +67,7 @@ def check_topology(plan: SwarmPlan, kind: str, attackers: Sequence[PeerId]) -> N
             what, hint = "this attack works only in gossip runs", "add --topology exponential"
             raise ConfigError(what, where="--attack", code="unsupported-attack", hint=hint)
         return
-    from torchbft.protocols.gossip.topology import build_topology
+    from torchbft.features.gossip.protocol.topology import build_topology
 
     topology = build_topology(plan.gossip, plan.names, plan.seed)
     honest = (others for name, others in topology.neighbours.items() if name not in attackers)
@@ -114,11 +114,11 @@ def _install(
     oracle_folder: Path | None,
 ) -> Oracle | None:
     from torchbft.attacks.adversary import HonestWitness
-    from torchbft.attacks.cheats.training import Cheat
-    from torchbft.attacks.dissensus import Dissensus
+    from torchbft.attacks.cheats import Cheat
     from torchbft.attacks.gradient.view import VectorAttack
     from torchbft.attacks.protocol.agent import Agent
     from torchbft.attacks.protocol.byzantine_peer import peer_builder
+    from torchbft.features.gossip.attacks import Dissensus
 
     kind = attacks.get(attack)
     if issubclass(kind, Dissensus):
@@ -192,7 +192,7 @@ def _oracle_for(run: RunSpec, attacker: PeerId, oracle: Oracle | None) -> Oracle
     """Return an attacker's oracle. In gossip it shows the updates of its own honest neighbours."""
     if oracle is None or not run.is_gossip:
         return oracle
-    from torchbft.protocols.gossip.topology import topology_of
+    from torchbft.features.gossip.protocol.topology import topology_of
 
     return type(oracle)(oracle.folder, {*oracle.honest} & {*topology_of(run).neighbours[attacker]})
 

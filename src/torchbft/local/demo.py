@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from torchbft import attacks
+from torchbft.features.credit.view import format_accounts
 from torchbft.local.attackers import (
     NO_ATTACK,
     check_topology,
@@ -23,8 +24,7 @@ from torchbft.local.swarm import LocalRun, SwarmPlan, create_local_run, run_swar
 from torchbft.primitives.account_rows import AccountRow
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.signals import sigterm_interrupts
-from torchbft.report.accounts import format_accounts
-from torchbft.report.formatting import format_bytes
+from torchbft.primitives.wording import format_bytes
 from torchbft.report.run_view import load_run_view
 from torchbft.runfile.new_run import AUTO_CODECS
 

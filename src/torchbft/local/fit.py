@@ -11,7 +11,7 @@ import msgspec
 
 from torchbft.primitives.machine import machine_memory
 from torchbft.primitives.runspec import RunSpec
-from torchbft.report.formatting import format_bytes
+from torchbft.primitives.wording import format_bytes
 from torchbft.report.resources import ModelSize, forecast
 
 if TYPE_CHECKING:

@@ -11,17 +11,17 @@ from typing import Any
 
 from msgspec import structs, to_builtins
 
+from torchbft.features.gossip.view import gossip_view
+from torchbft.features.screening.view import screening_view
 from torchbft.local.swarm import LocalRun, read_peer_phase
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.screening_counts import KEPT_ROUNDS
 from torchbft.primitives.shares import is_left_out
+from torchbft.primitives.wording import format_bytes
 from torchbft.report.accusations import unverified_reports
 from torchbft.report.compression import compression_stats
-from torchbft.report.formatting import format_bytes
-from torchbft.report.gossip import gossip_view
 from torchbft.report.run_view import RunView, load_run_view
-from torchbft.report.screening import screening_view
 from torchbft.verify.findings import FORK, Verdict
 
 PERCENT = 100.0

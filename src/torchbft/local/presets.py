@@ -17,7 +17,7 @@ from torchbft.primitives.telemetry import Evaluated
 from torchbft.report.run_view import RunView
 
 if TYPE_CHECKING:
-    from torchbft.pytorch.features.rl.task import Task as RlTask
+    from torchbft.features.rollouts.trainer.task import Task as RlTask
     from torchbft.pytorch.tasks.lora import LoraFineTuning
 
 BASELINES = {
@@ -167,7 +167,7 @@ class RolloutPreset(Preset):
         self, attack: str, attackers: Sequence[PeerId], strength: float | None
     ) -> None:
         """Train the baselines of reinforcement learning."""
-        from torchbft.bench.rl import simulate_rl, train_rl_alone
+        from torchbft.features.rollouts.bench import simulate_rl, train_rl_alone
 
         task = cast("RlTask", self.local.task)
         print_status("training baseline: synchronous, plain mean, no attack…")

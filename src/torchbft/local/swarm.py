@@ -19,21 +19,21 @@ import msgspec
 from torchbft.net.ports import free_ports
 from torchbft.node.telemetry.status import read_status
 from torchbft.primitives.console import print_status, report_if_slow
-from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
+from torchbft.primitives.errors import INPUT_ERRORS, ConfigError, UnfinishedError
 from torchbft.primitives.features import check_without
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Data, Member, RunSpec, dump_run, load_run, new_member
 from torchbft.primitives.signals import sigterm_interrupts
 from torchbft.primitives.user_code import user_code_errors
-from torchbft.pytorch.pinning.task import pin_task
 from torchbft.runfile.new_run import RunSettings, needs_rl_error
 from torchbft.runfile.runnable import check_runnable
+from torchbft.signing.task_pin import pin_task
 from torchbft.storage.peer_keys import PeerKeys
 
 if TYPE_CHECKING:
+    from torchbft.features.gossip.node.host import BuildGossip
     from torchbft.local.supervisor import Supervisor
     from torchbft.node.driver import BuildPeer
-    from torchbft.node.gossip.host import BuildGossip
     from torchbft.pytorch.data import MapStyle
     from torchbft.pytorch.links.base import TrainerHook
     from torchbft.pytorch.task import Task
@@ -261,7 +261,7 @@ def _load_task(plan: SwarmPlan, digest: str = "") -> Task:
 
 def _check_workers(plan: SwarmPlan, task: object) -> None:
     """Raise ConfigError if a local run cannot have its workers."""
-    from torchbft.pytorch.features.rl.task import Task
+    from torchbft.features.rollouts.trainer.task import Task
 
     if plan.workers and not isinstance(task, Task):
         raise needs_rl_error("--workers")
@@ -325,7 +325,7 @@ def preload(local: LocalRun) -> None:
 
     consensus_class(local.run)  # imports the engine
     if local.run.is_gossip:
-        import torchbft.node.gossip.host  # noqa: F401
+        import torchbft.features.gossip.node.host  # noqa: F401
     model = build_model(local.task, local.run)
     for parameter in model.parameters():
         if parameter.requires_grad:
@@ -368,16 +368,19 @@ def run_trainer_of(local: LocalRun, name: PeerId, sock: socket.socket) -> int:
     from torchbft.pytorch.links.ipc import ProcessLink
     from torchbft.pytorch.train import train_with
 
-    over = train_with(
-        local.task,
-        ProcessLink(IpcEndpoint(sock)),
-        local.run,
-        peer=name,
-        adversary=local.hooks.get(name),
-        train_set=local.shards[name] if local.shards else None,
-        folder=local.peer_directory(name),
-    )
-    return 0 if over.status == "finished" else 1
+    try:
+        train_with(
+            local.task,
+            ProcessLink(IpcEndpoint(sock)),
+            local.run,
+            peer=name,
+            adversary=local.hooks.get(name),
+            train_set=local.shards[name] if local.shards else None,
+            folder=local.peer_directory(name),
+        )
+    except UnfinishedError:  # the supervisor reads the cause from the node
+        return 1
+    return 0
 
 
 @sigterm_interrupts()

@@ -34,7 +34,6 @@ DEFAULT_FIRST_EPHEMERAL = 32_768
 """Linux's default for the first ephemeral port."""
 
 _ADDRESS = re.compile(r"(?:\[(?P<v6>[^\]]*)\]|(?P<host>[^:\[\]]*)):(?P<port>\d{1,5})")
-_LISTEN_STATE = "0A"
 
 
 def parse_address(text: str, where: str = "") -> tuple[str, int]:
@@ -249,22 +248,10 @@ def _listen_error(error: OSError, host: str, port: int) -> ConfigError:
 
 def find_port_holder(port: int) -> str | None:
     """Return ``"process PID (name)"`` for the listener on a TCP port, if this user can see it."""
-    inodes = {
-        fields[9]
-        for table in ("/proc/net/tcp", "/proc/net/tcp6")
-        for fields in _read_table(Path(table))
-        if fields[3] == _LISTEN_STATE and int(fields[1].rpartition(":")[2], 16) == port
-    }
-    links = {f"socket:[{inode}]" for inode in inodes}
-    for process in Path("/proc").glob("[0-9]*") if links else ():
-        with suppress(OSError):  # it exited, or belongs to another user
-            if any(os.readlink(link) in links for link in (process / "fd").iterdir()):
-                return f"process {process.name} ({(process / 'comm').read_text().strip()})"
+    import psutil  # only an error needs it
+
+    with suppress(psutil.Error, OSError):  # it has exited, or the system hides its sockets
+        for found in psutil.net_connections("tcp"):
+            if found.status == psutil.CONN_LISTEN and found.laddr.port == port and found.pid:
+                return f"process {found.pid} ({psutil.Process(found.pid).name()})"
     return None
-
-
-def _read_table(path: Path) -> list[list[str]]:
-    try:
-        return [line.split() for line in path.read_text().splitlines()[1:]]
-    except OSError:
-        return []

@@ -22,6 +22,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.site_lists import (
     SiteList,
     SiteLists,
+    is_harmful,
     list_difference,
     load_lists,
     matching_list,
@@ -160,17 +161,20 @@ class DifferenceWatch:
     # --- Results ----------------------------------------------------------------------------------
 
     def inform(self, port: TrainerPort, others: Collection[str], f: int) -> None:
-        """End a new trainer if too many of ``others`` declare something else, or else warn it."""
-        if not port.has_closed_round and (error := self._declared_error(others, f)):
+        """End a new trainer if too many of ``others`` have other lists, or else warn it."""
+        if not port.has_closed_round and (error := self._odd_list_error(others, f)):
             port.dismiss(error)
         else:
             port.warn()
 
-    def _declared_error(self, others: Collection[str], f: int) -> ConfigError | None:
+    def _odd_list_error(self, others: Collection[str], f: int) -> ConfigError | None:
         """Return an error if more than f others, and half of all members, differ in a key."""
         lists = {name: found for name, found in self._their_lists.items() if name in others}
-        for own in self._declared():
-            differing, error = list_difference(own, lists)
+        # A site's own head or input layer may be made for its own classes or columns.
+        compared = self._declared() if self._run.training.local_patterns else self._lists
+        for own in compared or ():
+            harmful = {name: found for name, found in lists.items() if is_harmful(own, found)}
+            differing, error = list_difference(own, harmful)
             if len(differing) > f and 2 * len(differing) > len(others):
                 self._reported |= {(f"{own.kind} {own.key}", name) for name in differing}
                 return error

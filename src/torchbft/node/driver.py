@@ -38,7 +38,7 @@ from torchbft.node.consensus.choice import consensus_class
 from torchbft.node.consensus.service import ConsensusSetup
 from torchbft.node.context import HostedPeer, NodeContext
 from torchbft.node.differences import DifferenceWatch
-from torchbft.node.feature_service import FeatureService
+from torchbft.node.feature_service import NODE_PARTS, FeatureService
 from torchbft.node.fingerprints import FINGERPRINT, Fingerprints
 from torchbft.node.invitations.service import InvitationService
 from torchbft.node.ipc import IpcEndpoint
@@ -59,13 +59,11 @@ from torchbft.node.trainer_session import TrainerSession
 from torchbft.primitives.effects import Received, Tick
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.evidence import Fault
-from torchbft.primitives.features import parts
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.trusted_head import TrustedHead
 from torchbft.protocols import peer as peers
-from torchbft.protocols.gossip.messages import CLOSING, GOSSIP
 from torchbft.protocols.round.roles import interface as rounds
 from torchbft.storage.keystore import load_contacts, load_keyring, member_entry
 from torchbft.storage.lock import DirectoryLock
@@ -150,7 +148,7 @@ class PeerHost:
             lock = self._shell.lock(self._effects)
             self._open_storage()
             self._create_services(stack, lock)
-            for create in parts("node", self._run):
+            for create in NODE_PARTS.parts(self._run):
                 self._features.append(service := create(self._node))
                 stack.callback(service.close)
             stack.callback(self._effects.stop)
@@ -346,9 +344,7 @@ class PeerHost:
             self._on_fingerprint(sender, message[1:])
         elif message == FINISHED:
             self._lifecycle.shutdown.on_finished(sender)
-        elif self._run.is_gossip and kind == GOSSIP:
-            self._node.control.send(sender, CLOSING)
-        elif kind != PROPOSAL and not (self._run.is_gossip and kind == CLOSING):
+        elif kind != PROPOSAL:
             self._effects.receive(sender, message)
 
     def _on_fingerprint(self, sender: PeerId, message: bytes) -> None:

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import logging
 
-from torchbft.primitives.errors import TorchbftError
+from torchbft.primitives.errors import StorageError, TorchbftError
 from torchbft.primitives.printable import printable_record
 
 EXIT_FINISHED = 0
 EXIT_FAILED = 1
 EXIT_REJECTED = 2
 EXIT_HALTED = 3
-EXIT_RESTART = 75
-"""A simulated crash: the node asks to be restarted."""
 
 _log = logging.getLogger(__name__)
 
@@ -22,6 +20,14 @@ def configure_logging() -> None:
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s", force=True)
     logging.getLogger().handlers[0].addFilter(printable_record)
     logging.getLogger("torchbft").setLevel(logging.INFO)
+
+
+def failure_cause(error: BaseException) -> str:
+    """Return the ``RunOver.code`` for a node's fatal error; empty if a restart cannot help."""
+    if isinstance(error, StorageError):
+        return StorageError.code
+    is_local = not isinstance(error, TorchbftError) or error.exit_code == EXIT_FAILED
+    return "node-exited" if is_local else ""
 
 
 def log_error(error: BaseException) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 from torchbft.node.context import NodeContext
 from torchbft.node.invitations.handler import Query
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.features import Layer
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.peer import BlockCommitted
 
@@ -61,3 +62,6 @@ class FeatureService:
 
     def close(self) -> None:
         """Stop, because the node exits."""
+
+
+NODE_PARTS: Layer[Callable[[NodeContext], FeatureService]] = Layer("node")

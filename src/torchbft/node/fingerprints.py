@@ -163,7 +163,7 @@ class Fingerprints:
         self._hold_until = None
         assert then is not None, "an update is held"
         if (error := verdict.error) is not None and "model" in verdict.subjects:
-            stored = f"first delete {self._node.model.start_path} and any checkpoints"
+            stored = f"first delete {self._node.model.start.path} and any checkpoints"
             error = ConfigError(error.what, hint=f"{error.hint}; {stored}", code=error.code)
         then(error)
 

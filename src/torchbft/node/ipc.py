@@ -198,6 +198,7 @@ class OpenRound(wire.Wire, frozen=True, tag="open"):
     offset: int = -1
     ahead: NextRound | None = None
     batches: tuple[wire.Count, ...] | None = None
+    has_counted: bool = False
 
 
 class CloseRound(wire.Wire, frozen=True, tag="close"):

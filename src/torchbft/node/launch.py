@@ -26,6 +26,7 @@ from torchbft.primitives.errors import (
     TorchbftError,
     as_storage_error,
 )
+from torchbft.primitives.features import Layer
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.machine import LocalSettings
 from torchbft.primitives.runspec import RunSpec, load_run
@@ -34,8 +35,8 @@ from torchbft.storage.lock import LEAVE_SECONDS, StartMarker
 from torchbft.storage.peer_keys import PeerKeys, peer_name
 
 if TYPE_CHECKING:
+    from torchbft.features.gossip.node.host import BuildGossip, GossipHost
     from torchbft.node.driver import BuildPeer
-    from torchbft.node.gossip.host import BuildGossip
 
 OPEN_FILES = 10_240
 """A validator of 320 members needs up to nine sockets for each, and more for tunnels. The usual
@@ -45,6 +46,9 @@ GC_THRESHOLD = 50_000
 """Allocations between two collections of the youngest generation, a few megabytes. With Python's
 default of 700, the collector runs several times per block and takes a tenth of a node's CPU time.
 """
+
+HOST_PARTS: Layer[type[GossipHost]] = Layer("host")
+"""These stand between the trainer and ``PeerHost``, which they start later."""
 
 
 def run_node(
@@ -106,16 +110,14 @@ def run_node(
 
     async def start(peer_keys: PeerKeys) -> int:
         link = IpcEndpoint(sock) if sock is not None else None
-        if not run.is_gossip:
+        if not (hosts := HOST_PARTS.parts(run)):
             return await host(peer_keys, link)
         if link is None:
             what = "the node of a gossip run needs a trainer"
             hint = "start it with torchbft join"
             raise ConfigError(what, hint=hint, code="gossip-unsupported")
-        from torchbft.node.gossip.host import GossipHost
-
         options = build_gossip, listen, metrics_port
-        return await GossipHost(run, me, folder, peer_keys, link, host, *options).run()
+        return await hosts[0](run, me, folder, peer_keys, link, host, *options).run()
 
     with _forward_startup_errors(sock):
         run.check_signed()

@@ -13,12 +13,12 @@ import time
 from collections.abc import Callable, Sequence
 
 from torchbft.node.context import NodeContext
-from torchbft.node.exits import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, log_error
+from torchbft.node.exits import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, failure_cause, log_error
 from torchbft.node.ipc import IpcEndpoint, stopped_while_starting
 from torchbft.node.shutdown import GracefulShutdown
 from torchbft.node.trainer_port import TrainerPort
 from torchbft.primitives import telemetry
-from torchbft.primitives.errors import ConfigError, HaltError, StorageError, as_storage_error
+from torchbft.primitives.errors import ConfigError, HaltError, as_storage_error
 from torchbft.protocols.round.ledger.state import RoundPhase
 from torchbft.protocols.round.roles import interface as rounds
 
@@ -48,13 +48,17 @@ class NodeLifecycle:
         self.is_over = False
         peers = tuple(sorted(member.name for member in node.run.members))
         self.trainer = TrainerPort(
-            link, peers, node.model.saved, node.machine.round_result, warnings
+            link, peers, node.model.saved, node.machine.round_result, warnings, self._has_counted
         )
         self._is_evaluating = link is not None and node.run.shares_metrics
         """The trainer may still report on the final model, so the others must stay for it."""
         self._has_finished = False
         self.shutdown = GracefulShutdown(node, self._exit)
         self.exit_code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+
+    def _has_counted(self) -> bool:
+        member = self._node.state.member(self._node.me)
+        return member is not None and member.credit > 0
 
     def finish(self, effect: rounds.Finished) -> None:
         """End the run normally. This peer holds the final state."""
@@ -96,11 +100,11 @@ class NodeLifecycle:
         """Exit now because of a local error, after passing it on to the trainer and the log."""
         error = as_storage_error(error) or error
         hint = getattr(error, "hint", "")
-        cause = StorageError.code if isinstance(error, StorageError) else ""
+        cause = failure_cause(error)
         self._code = EXIT_HALTED if isinstance(error, HaltError) else EXIT_FAILED
         try:
             self.trainer.reject(error)
-            if self._node.model.is_start_pending and isinstance(error, HaltError):
+            if self._node.model.start.is_pending and isinstance(error, HaltError):
                 # The script has no agreed model to end with, so it must not exit normally.
                 self.trainer.dismiss(ConfigError(error.what, hint=hint, code=error.code))
             reason = f"{error}; {hint}" if hint else str(error)

@@ -55,7 +55,7 @@ class ModelService:
         """Load the newest readable checkpoint, if there is one, and replay the rounds since."""
         self._node.emit(NodeStarted(0))
         self._model.resume(self._on_replay)
-        for error in self._model.load_errors:
+        for error in self._model.disk.load_errors:
             self._node.notice(
                 f"skipped an unreadable checkpoint or round: {error}", logging.WARNING
             )
@@ -66,7 +66,7 @@ class ModelService:
 
     def save_final(self, then: Callable[[], None]) -> None:
         """Make sure that a finished run's model has a checkpoint, and then call back."""
-        if self._model.is_replayed_on_restart:
+        if self._model.disk.log.rounds():
             self._node.effects.in_thread(self._model.save_final, lambda _: then())
         else:
             then()
@@ -79,7 +79,7 @@ class ModelService:
     def adopt_start(self, root: bytes, holders: Sequence[str], then: Callable[[], None]) -> None:
         """Fetch other members' initial model in place of this member's, and then call back."""
         own = self._model.current().layout
-        names = self._model.start_holders = ", ".join(holders)
+        names = self._model.start.holders = ", ".join(holders)
 
         def adopted() -> None:
             if (layout := self._model.current().layout).digest() != own.digest():
@@ -95,7 +95,7 @@ class ModelService:
 
     def keep_start(self) -> None:
         """Make the initial model final, and report it."""
-        self._model.confirm_start()
+        self._model.start.confirm()
         self._on_start = None
         self.publish_state()
 
@@ -105,7 +105,7 @@ class ModelService:
 
     def _on_adopted(self) -> None:
         then = self._on_start or self.publish_state
-        if not self._model.is_start_pending:  # or a later request may yet replace this state
+        if not self._model.start.is_pending:  # or a later request may yet replace this state
             self._on_start = None
         then()
 
@@ -203,7 +203,7 @@ class ModelService:
                 authors = [item.author for item in effect.accepted]
                 steps = dict(effect.steps)
                 self._warn(self._left_out.observe(applied.advanced, authors, effect.f, steps))
-            self._warn(self._model.retention.take_warning())
+            self._warn(self._model.disk.retention.take_warning())
             number = Round(applied.round)
             if applied.aggregate is not None:
                 self._node.effects.feed(rounds.AggregateStored(number, *applied.aggregate))

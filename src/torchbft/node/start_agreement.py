@@ -68,10 +68,10 @@ class StartAgreement:
         node = self._node
         state = node.model.current()
         self._differences.announce_model(state.layout)
-        if not node.model.is_start_pending:
+        if not node.model.start.is_pending:
             self._model.publish_state()
         if node.run.agrees_on_start:
-            stage = StartStage.HELD if node.model.is_start_pending else StartStage.KEPT
+            stage = StartStage.HELD if node.model.start.is_pending else StartStage.KEPT
             self.feed(StartAnnouncement(stage, start_root(state.layout, node.model.rule)))
         elif not (state.round or node.run.task.start_root):
             self._fingerprints.announce("model", state.root())
@@ -128,7 +128,7 @@ class StartAgreement:
     def _fetch(self, effect: FetchStart) -> None:
         """A layout decides the root, so a holder cannot describe that model falsely."""
         store = self._node.model
-        if not store.is_start_pending:  # an earlier request has brought that model meanwhile
+        if not store.start.is_pending:  # an earlier request has brought that model meanwhile
             return
         layouts = self._differences.layouts
         described = [x for x in layouts if start_root(layouts[x], store.rule) == effect.root]

@@ -16,7 +16,7 @@ from io import BufferedReader
 import numpy as np
 
 from torchbft.node import ipc
-from torchbft.node.model_store import StoredState
+from torchbft.node.state_disk import StoredState
 from torchbft.primitives.errors import ConfigError, DecodeError, HaltError
 from torchbft.protocols.round.roles.results import RESULTS_KEPT, RoundResult
 
@@ -56,6 +56,7 @@ class TrainerPort:
         warnings: Returns new warnings. Apart from ``warn``, it is polled only when the trainer is
             about to read, so that one that is busy for hours cannot fill the socket and block the
             node.
+        has_counted: Returns whether the ledger has accepted an update of this peer.
     """
 
     def __init__(
@@ -65,12 +66,14 @@ class TrainerPort:
         state: Callable[[], StoredState],
         result_of: Callable[[int], RoundResult],
         warnings: Callable[[], Sequence[str]] = tuple,
+        has_counted: Callable[[], bool] = bool,
     ) -> None:
         self._endpoint = endpoint
         self._peers = peers
         self._state = state
         self._result_of = result_of
         self._warnings = warnings
+        self._has_counted = has_counted
         self._training: int | None = None
         """The round that the trainer was last given, until it is closed."""
         self._next: TrainingAssignment | None = None
@@ -228,6 +231,7 @@ class TrainerPort:
                 work.offset,
                 ahead,
                 work.batches,
+                self._has_counted(),
             )
             self._training = work.round
             self._submitted = False

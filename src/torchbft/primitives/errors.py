@@ -6,6 +6,7 @@ import errno
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 from torchbft.primitives.printable import printable_lines
 
@@ -35,6 +36,11 @@ class TorchbftError(Exception):
         super().__init__(printable_lines(f"{where}: {what}" if where else str(what)))
         if hint:
             self.add_note(printable_lines(f"hint: {hint}"))
+
+    @property
+    def exit_code(self) -> int:
+        """The code with which a command exits on this error. A restart cannot fix 2 or 3."""
+        return 2
 
 
 class MisuseError(TorchbftError):
@@ -78,6 +84,11 @@ class StorageError(TorchbftError):
 
     code = "storage"
 
+    @property
+    def exit_code(self) -> int:
+        """See ``TorchbftError.exit_code``."""
+        return 4
+
 
 class CorruptLogError(StorageError):
     """A record in the middle of a log is damaged. ``offset`` is its first byte."""
@@ -97,6 +108,42 @@ class HaltError(TorchbftError):
     """The run cannot continue safely, for example without a quorum. Finalized data is intact."""
 
     code = "halted"
+
+    @property
+    def exit_code(self) -> int:
+        """See ``TorchbftError.exit_code``."""
+        return _LOCAL_EXIT_CODES.get(self.code, 3)
+
+
+_LOCAL_EXIT_CODES = {
+    "clock-skew": 1,
+    "cometbft-crash-loop": 1,
+    "node-exited": 1,
+    "node-start-failed": 1,
+    "rank-lost": 1,
+    "too-few-epochs": 2,
+    "disk-error": 4,
+    "node-stopped": 130,
+}
+"""The exit codes of a ``HaltError`` whose cause lies with this member, and not with the run."""
+
+
+class UnfinishedError(HaltError):
+    """The run has ended for this member without finishing. The model has the last agreed weights.
+
+    Args:
+        what: The cause, and the number of rounds that were completed.
+        over: The ``RunOver``, which is also the attribute ``over``.
+        **details: As for ``TorchbftError``.
+    """
+
+    def __init__(self, what: str, *, over: Any = None, **details: str) -> None:
+        super().__init__(what, **details)
+        self.over = over
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Leave out the agreed state, which may be mapped memory, so a process pool can send it."""
+        return type(self), self.args, vars(self) | {"over": None}
 
 
 _DISK_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO}
@@ -137,7 +184,3 @@ INPUT_ERRORS = (
     ValueError,
 )
 """The exceptions with which third-party code rejects input that it cannot handle."""
-
-
-CANNOT_TAKE = INPUT_ERRORS  # released name
-ForeignError = UserCodeError  # released name

@@ -55,12 +55,7 @@ class Fault(StrEnum):
 
 BANNING_FAULTS = frozenset({Fault.EQUIVOCATION, Fault.DOUBLE_VOTE, Fault.FAILED_AUDIT})
 """The member is convicted and loses its place in the run."""
-PROVABLE_FAULTS = BANNING_FAULTS | {
-    Fault.BAD_OPENING,
-    Fault.OUTVOTED,
-    Fault.MALFORMED_PAYLOAD,
-    Fault.OVERSIZED,
-}
+PROVABLE_FAULTS = BANNING_FAULTS | {Fault.BAD_OPENING, Fault.OUTVOTED, Fault.MALFORMED_PAYLOAD}
 """Faults for which a peer is *named*. Any other fault only makes it *suspected*."""
 
 

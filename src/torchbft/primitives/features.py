@@ -1,26 +1,30 @@
 """The registry of optional features, through which every layer finds its part of one.
 
-No core module imports a feature. It asks for the ``parts`` of its layer instead, and a part is
-imported only then. ``runfile/features.py`` registers the built-in features, and ``ARCHITECTURE.md``
-shows how to add one.
+No core module imports a feature. It asks its ``Layer`` for the parts instead, and a part is
+imported only then. The package's ``__init__.py`` passes the built-in features to ``use_table``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cache
 from pkgutil import resolve_name
-from typing import Any, Literal, TypeVar
+from typing import Any, Generic, Literal, TypeVar, cast
 
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.formats import Flag
 
-Layer = Literal["ledger", "role", "node", "trainer", "in_process", "verifier", "simulator"]
+LayerName = Literal[
+    "ledger", "role", "host", "node", "trainer", "in_process", "verifier", "simulator"
+]
+
+NEEDS_TASK_HINT = "pin a task with --task file.py:Class, and use torchbft join or torchbft.train"
+SAME_MODEL_REASON = "other members must run the same model, and local tensors are never sent"
 
 _T = TypeVar("_T")
-_added: list[Feature] = []
+_tables: list[Callable[[], Sequence[Feature]]] = []
 _caches: list[Callable[[], None]] = []
 
 
@@ -56,6 +60,7 @@ class Feature:
         is_enabled: Returns whether a run has it. A string also names the members concerned.
         needs: The flag that the run's format must have. None if every version has the feature.
         check: Raises ``ConfigError`` if its own settings are inconsistent.
+        check_start: The same for checks that a draft may fail, and that run only before a start.
         parts: Its part for each layer that it extends, or the ``module:name`` of that part.
     """
 
@@ -65,13 +70,30 @@ class Feature:
     _: KW_ONLY
     needs: Flag | None = None
     check: Callable[[Any], None] = lambda run: None
+    check_start: Callable[[Any], None] = lambda run: None
     conflicts: tuple[Conflict, ...] = ()
-    parts: Mapping[Layer, object] = field(default_factory=dict)
+    parts: Mapping[LayerName, object] = field(default_factory=dict)
 
-    def part(self, layer: Layer) -> Any:
-        """Return its part for a layer, or None."""
-        found = self.parts.get(layer)
-        return resolve_name(found) if isinstance(found, str) else found
+
+@dataclass(frozen=True)
+class Layer(Generic[_T]):
+    """A place where features extend the core. Its type argument is the type of their parts."""
+
+    name: LayerName
+
+    def part_of(self, feature: Feature) -> _T:
+        """Import and return a feature's part. Raises KeyError if it has none in this layer."""
+        found = feature.parts[self.name]
+        return cast(_T, resolve_name(found) if isinstance(found, str) else found)
+
+    def features(self) -> list[Feature]:
+        """Return the features that have a part in this layer."""
+        return [feature for feature in features() if self.name in feature.parts]
+
+    def parts(self, run: object = None) -> list[_T]:
+        """Return the parts of the features that a run enables, or of all without a run."""
+        chosen = (x for x in self.features() if run is None or x.is_enabled(run))
+        return list(dict.fromkeys(map(self.part_of, chosen)))
 
 
 def cached(function: Callable[[], _T]) -> Callable[[], _T]:
@@ -84,30 +106,29 @@ def cached(function: Callable[[], _T]) -> Callable[[], _T]:
 @cached
 def features() -> tuple[Feature, ...]:
     """Return all features. Their order is that of their settings in a genesis."""
-    return (*resolve_name("torchbft.runfile.features:BUILT_IN"), *_added)
+    return tuple(feature for load in _tables for feature in load())
+
+
+def use_table(load: Callable[[], Sequence[Feature]]) -> None:
+    """Append the features that ``load`` returns. It is called when they are first needed."""
+    _tables.append(load)
+    _clear_caches()
 
 
 @contextmanager
 def registered(feature: Feature) -> Iterator[None]:
     """Add a feature to this process for the duration of a ``with`` block."""
-    _added.append(feature)
+    use_table(lambda: [feature])
     try:
-        _clear_caches()
         yield
     finally:
-        _added.remove(feature)
+        _tables.pop()
         _clear_caches()
 
 
 def _clear_caches() -> None:
     for clear in _caches:
         clear()
-
-
-def parts(layer: Layer, run: object = None) -> list[Any]:
-    """Return a layer's parts of the features that a run enables, or of all without a run."""
-    chosen = (x for x in features() if layer in x.parts and (run is None or x.is_enabled(run)))
-    return list(dict.fromkeys(feature.part(layer) for feature in chosen))
 
 
 def check_conflicts(run: Any, *, is_draft: bool = True) -> None:

@@ -31,10 +31,6 @@ def sync_data(descriptor: int) -> None:
 
 def _try_full_sync(descriptor: int) -> bool:
     """Call ``F_FULLFSYNC``. Return False if the system or the file system does not have it."""
-    if os.name != "posix":
-        return False
-    import fcntl
-
     if (command := getattr(fcntl, "F_FULLFSYNC", None)) is None:
         return False
     try:

@@ -81,7 +81,7 @@ class Format:
         """Raise ConfigError if the version lacks the flag that a setting of the run file needs."""
         if flag is None or self.has(flag):
             return
-        what = f"{setting} needs version = {flag.since}, got {self.version}"
+        what = f"{setting} needs version = {flag.since} or later, got {self.version}"
         hint = f"remove it, or set version = {flag.since}, and let the members sign again"
         # Each code is a literal, because the reference of error codes is generated from those.
         if flag.since == 2:

@@ -73,7 +73,7 @@ class Stake(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     """
     grants: Annotated[int, msgspec.Meta(ge=1, le=MAX_GRANTS)] | msgspec.UnsetType = msgspec.UNSET
     """How many applicants and members at a time may hold a seat without stake of their own. Needs
-    ``admission = "stake"``, audits, no chain, and ``version = 3``.
+    ``admission = "stake"``, audits, and no chain.
     """
 
 

@@ -5,6 +5,9 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Collection, Iterable, Sequence
+from typing import Literal
+
+Mode = Literal["auto", "min", "max"]
 
 _KINDS = {"loss": "loss", "accuracy": "acc|accuracy"}
 _VALIDATION = "e?val|valid|validation|dev"
@@ -14,16 +17,26 @@ _MINIMIZED = (
 )
 _FRACTIONS = (
     "acc|accuracy|f1|auc|auroc|rocauc|auprc?|m?ap|precision|recall|sensitivity|specificity"
-    "|m?iou|jaccard|dice|dsc|bleu|rouge.*|r2|mcc|kappa|c.?index|concordance|ssim|ndcg|mrr"
+    "|m?iou|jaccard|dice|dsc|bleu|rouge(l|lsum)?|r2|mcc|kappa|c.?index|concordance|ssim|ndcg|mrr"
 )
 """Higher is better, up to 1 or to 100 %."""
 _MAXIMIZED = f"{_FRACTIONS}|reward|psnr"
-_INVERTED = r"neg|minus|^1 ?-.*"
-"""As in ``neg_log_loss`` and ``1-dice``. Such a name says nothing reliable."""
+_INVERTED = r"neg|minus|^[\d. ]*[-/].*"
+"""As in ``neg_log_loss``, ``-loss`` and ``1-dice``. Such a name says nothing reliable."""
+_QUALIFIERS = (
+    f"{_VALIDATION}|test|train|training|held|out|heldout|holdout|epoch|step|mean|avg|average|total"
+    "|macro|micro|weighted|balanced|binary|multiclass|multilabel|top|at|roc|pr|log|score|rate"
+    "|dataloader|idx"
+)
+"""Words that never turn a metric's direction around."""
+
+
+def _word(pattern: str) -> str:
+    return rf"(?i)(?<![a-z])({pattern})(?![a-z])"
 
 
 def _has_word(name: str, pattern: str) -> bool:
-    return re.search(rf"(?i)(?<![a-z])({pattern})(?![a-z])", name) is not None
+    return re.search(_word(pattern), name) is not None
 
 
 def validation_metric(names: Iterable[str], kind: str) -> str | None:
@@ -45,20 +58,37 @@ def find_metric(names: Iterable[str], wanted: str) -> str | None:
     return validation_metric(names, wanted) if wanted in _KINDS else None
 
 
-def is_minimized(name: str, mode: str = "auto") -> bool | None:
-    """Return whether lower values are better, or None if neither the mode nor the name says.
+def is_minimized(name: str) -> bool | None:
+    """Return whether a name suggests that lower values are better, or None if it says nothing.
 
     Example:
-        >>> [is_minimized(name) for name in ("val/hd95", "dice_loss", "dice", "score")]
+        >>> [is_minimized(name) for name in ("val/hd95", "dice_loss", "dice", "recall_at_1_fpr")]
         [True, True, False, None]
     """
-    if mode != "auto":
-        return mode == "min"
     if _has_word(name, _INVERTED):
         return None
-    if _has_word(name, _MINIMIZED):
-        return True
-    return False if _has_word(name, _MAXIMIZED) else None
+    is_error, is_merit = _has_word(name, _MINIMIZED), _has_word(name, _MAXIMIZED)
+    if is_error != is_merit:
+        return is_error
+    return True if name.lower().endswith("loss") else None
+
+
+def known_mode(name: str, mode: Mode = "auto") -> Mode:
+    """Return the given mode, or else the one that a name leaves no doubt about, or else ``auto``.
+
+    Any unknown word may turn the direction around.
+
+    Example:
+        >>> [known_mode(name) for name in ("val/loss", "macro_f1", "loss_reduction", "top1")]
+        ['min', 'max', 'auto', 'auto']
+    """
+    if mode != "auto":
+        return mode
+    rest = re.sub(_word(f"{_MINIMIZED}|{_MAXIMIZED}|{_QUALIFIERS}"), "", name)
+    is_lower_better = None if any(map(str.isalpha, rest)) else is_minimized(name)
+    if is_lower_better is None:
+        return "auto"
+    return "min" if is_lower_better else "max"
 
 
 def held_out_metrics(names: Iterable[str]) -> list[str]:

@@ -39,7 +39,7 @@ NEW_MAX_PAYLOAD_BYTES = 2**35
 """``max_payload_bytes`` of new run files: 8.5 billion float32 values. The field's default is part
 of the run id, so it stays at 4 GiB."""
 DEFAULT_PAYLOAD_BUDGET = 4 * 2**30
-"""Bytes of payloads that each member of a version 2 run keeps unless the run file says otherwise.
+"""Bytes of payloads that each member keeps, from version 2 on, unless the run file says otherwise.
 The verifier judges stored runs by it, so it never changes."""
 MAX_MEMBERS = 64
 """The limit on validators, whose root signatures must fit in one ledger statement. In a version 1
@@ -587,8 +587,8 @@ class RunSpec(_Table, frozen=True):
                 error,
                 where="run file",
                 code="too-many-members",
-                hint="members beyond 64 must use torchbft init --no-vote, in a version 2 run;"
-                " several machines of one site can act as one member through DDP",
+                hint="members beyond 64 must use torchbft init --no-vote, in a run of version 2"
+                " or later; several machines of one site can act as one member through DDP",
             )
         if names != sorted(set(names)):
             raise _invalid("member names must be distinct and sorted", code="member-order")
@@ -818,6 +818,11 @@ def new_member(name: str, identity: SigningKey, voting: SigningKey, **fields: An
         ledger_id=connection_id(identity),
         **fields,
     )
+
+
+def invalid_setting(what: str, remedy: str, *, code: str) -> ConfigError:
+    """Return the error for a setting that the members must change and sign again."""
+    return ConfigError(what, where="run file", hint=f"{remedy}, and sign again", code=code)
 
 
 def _invalid(what: str, *, code: str) -> ConfigError:

@@ -22,9 +22,7 @@ class Screening(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     largest number double.
     """
     margin: Annotated[float, msgspec.Meta(ge=0.0, le=3.0)] = 0.5
-    """A judge objects only to harm above 1.5 + `margin` standard errors. In version 4, the limit is
-    `margin` itself.
-    """
+    """A judge objects only to harm above 1.5 + `margin` standard errors."""
     trial_share: Annotated[float, msgspec.Meta(ge=0.0, le=1.0)] | msgspec.UnsetType = msgspec.UNSET
     """The share of the training steps that randomly drawn trials may cost; 0.01 without this key.
     Alarms and the last round get their trials in any case.

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from torchbft.primitives.wording import plural
+
 KEPT_ROUNDS = 80
 """The dropped updates stay known for longer than a peer that catches up goes back."""
 
@@ -39,7 +41,7 @@ class ScreeningSummary(msgspec.Struct, frozen=True):
             text += f", {self.tried} with a trial"
         text += f"; recent updates dropped: {counts or 'none'}"
         for name, rounds in self.excluded.items():
-            text += f"; {name} is excluded for {rounds} more round{'s' * (rounds > 1)}"
+            text += f"; {name} is excluded for {plural(rounds, 'more round')}"
         if self.rejected:
             text += f"; rounds that kept the old model: {', '.join(map(str, self.rejected))}"
         if self.lacks_final_trial:

@@ -32,6 +32,8 @@ MAX_CHARS = 48
 NAMED_ENTRIES = 3
 NO_CLASS = "null"
 """The entry for a class index that a site does not use."""
+NAMED_COLUMNS_KEY = "column_names"
+"""The key of a Hugging Face dataset's columns. They are read by name, so positions do not count."""
 _UNUSED = frozenset({None, NO_CLASS})
 _CONCEALED = "#"
 """Begins the digest of an entry. No JSON text does."""
@@ -114,6 +116,24 @@ def list_difference(
     ]
     differing = sorted(name for names in groups.values() for name in names)
     return differing, _list_error(own, printable("; ".join(parts)))
+
+
+def is_harmful(own: SiteList, lists: SiteLists) -> bool:
+    """Return whether it must spoil the model if another site's list differs from ``own``.
+
+    A further column may be harmless, since the script need not read it. So may classes that are
+    numbers, which can be the labels that occur at a site.
+    """
+    other = matching_list(own, lists)
+    if other is None or own.kind == "declared":
+        return True
+    if own.kind == "classes":
+        return not all(map(str.isdigit, own.entries))
+    mine = own.concealed().entries
+    shared = {*mine} & {*other.entries}
+    if own.length == other.length and not own.key.endswith(NAMED_COLUMNS_KEY):
+        return any(x != y and x in shared for x, y in zip(mine, other.entries, strict=False))
+    return [x for x in mine if x in shared] != [x for x in other.entries if x in shared]
 
 
 def matching_list(own: SiteList, lists: SiteLists) -> SiteList | None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from difflib import get_close_matches
 
+from torchbft.primitives.errors import ConfigError
+
 MAX_WORD = 100
 """Longer words are truncated, because matching takes quadratic time."""
 
@@ -23,3 +25,14 @@ def did_you_mean(word: str, choices: Collection[str]) -> str:
 def choices_hint(word: str, choices: Collection[str]) -> str:
     """Return a hint with the closest choice, if any is close, and all valid ones."""
     return f"{did_you_mean(word, choices)}choose one of: {', '.join(choices)}"
+
+
+def check_choice(option: str, value: str, choices: tuple[str, ...]) -> None:
+    """Raise ConfigError unless ``value`` is one of ``choices``."""
+    if value not in choices:
+        raise ConfigError(
+            f"invalid value {value[:40]!r}",
+            code="invalid-choice",
+            where=option,
+            hint=choices_hint(value, choices),
+        )

@@ -15,7 +15,7 @@ from torchbft.primitives.errors import ConfigError, TorchbftError
 _USER_MODULE = "torchbft_task_"
 """The prefix of the module name under which a user's file is imported."""
 _TASK_CALLERS = re.compile(
-    r"torchbft\.pytorch\.(task|data|loading\..+|features\.rl\.(task|sampling))"
+    r"torchbft\.(pytorch\.(task|data|loading\..+)|features\.rollouts\.trainer\.(task|sampling))"
 )
 """The modules that call a task's methods, model, optimizer and dataset."""
 

@@ -142,8 +142,8 @@ def _double_vote_check(run: RunSpec) -> Callable[[Evidence, bytes], bool]:
     if run.ledger.kind == "embedded":
         return lambda evidence, public: is_double_vote_proof(evidence, public, run_id)
     # Imported here, so that a run on the embedded ledger loads nothing of CometBFT.
-    from torchbft.protocols.cometbft import evidence as cometbft
-    from torchbft.protocols.cometbft.messages import chain_id_of
+    from torchbft.cometbft.protocol import evidence as cometbft
+    from torchbft.cometbft.protocol.messages import chain_id_of
 
     chain_id = chain_id_of(run_id)
     return lambda evidence, public: cometbft.is_double_vote_proof(evidence, public, chain_id)

@@ -21,6 +21,8 @@ class CountedLoops:
         """The script's latest loader, and what this member reads in its place."""
         self._accumulated = 0
         """The batches of the step in progress."""
+        self._epoch_steps = driver.cycle.inner_step
+        """The run's steps at ``join``, plus all that the epochs took, also in repeated rounds."""
 
     def check_not_counting(self) -> None:
         """Raise MisuseError in the body of one of these loops."""
@@ -60,10 +62,30 @@ class CountedLoops:
             return
         self._accumulated = 0
         with self._counting():
-            for batch in self._loader[1]:
+            for batch in self._passes(self._loader[1]):
                 yield driver.hand_out(batch)
                 if not self._end_batch():
                     return
+        # Whether another epoch follows is known only when the script ends or leaves its block.
+        driver.is_between_epochs = True
+
+    def _passes(self, loader: Iterable[Batch]) -> Iterator[Batch]:
+        """Yield the loader's batches. After the last planned step, repeat them until the run ends.
+
+        Other members can cause a round to be repeated, so no script can count those steps in
+        advance. A private member's epochs are its budget, and are never made longer.
+        """
+        training = self._driver.run.training
+        while True:
+            before = self._epoch_steps
+            yield from loader
+            has_planned_steps = self._epoch_steps >= training.rounds * training.inner_steps
+            has_stepped = self._epoch_steps != before
+            if not (has_planned_steps and has_stepped) or self._driver.cycle.script.is_private:
+                return
+            self._driver.notices.once(
+                "rounds were repeated, so this epoch reads its loader again until the run ends"
+            )
 
     @contextmanager
     def _counting(self) -> Iterator[None]:
@@ -77,7 +99,8 @@ class CountedLoops:
             # A loop that also counts for itself breaks after the last step, which must be sent.
             is_last = driver.cycle.is_at_last_batch(driver.run.training.accumulate)
             if not is_exiting() and is_last and driver.cycle.script.steps.has_stepped:
-                driver.step(None)
+                with driver.deferring_errors():
+                    driver.step(None)
             raise
         finally:
             self._is_counting = False
@@ -95,4 +118,5 @@ class CountedLoops:
 
     def _end_step(self) -> bool:
         self._accumulated = 0
+        self._epoch_steps += 1
         return self._driver.step(None)

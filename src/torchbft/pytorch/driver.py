@@ -19,16 +19,17 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import get_worker_info
 
 from torchbft.primitives.errors import MisuseError
-from torchbft.primitives.features import parts
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Batch, MapStyle
-from torchbft.pytorch.features.extension import (
+from torchbft.pytorch.extensions.base import (
+    TRAINER_PARTS,
     JoinedMember,
     LoopSource,
     TrainerExtension,
     TrainerExtensions,
 )
-from torchbft.pytorch.features.observed_loop import DataChoice, ObservedLoop
+from torchbft.pytorch.extensions.observed_loop import DataChoice, ObservedLoop
+from torchbft.pytorch.joining import notebooks
 from torchbft.pytorch.joining.meanings import save_found_lists
 from torchbft.pytorch.joining.offer import check_run, offer_model
 from torchbft.pytorch.judging import is_judging
@@ -46,10 +47,11 @@ from torchbft.pytorch.reporting.notices import Notices
 from torchbft.pytorch.reporting.progress import Metrics, MetricsSink, ProgressBar
 from torchbft.pytorch.round.activity import ActivityHooks, TrainingObserver
 from torchbft.pytorch.round.attacker import hooked_batch, intercept_updates
-from torchbft.pytorch.round.cycle import Reporters, RoundCycle
+from torchbft.pytorch.round.cycle import RoundCycle
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.round.opener import RoundOpener
 from torchbft.pytorch.round.optimizers.optimizer_state import optimizer_chain
+from torchbft.pytorch.round.reports import Reporters
 from torchbft.pytorch.round.script.kept import Stateful
 from torchbft.pytorch.round.script.privacy import without_privacy_wrapper
 from torchbft.pytorch.round.script.state import ScriptState
@@ -57,6 +59,7 @@ from torchbft.pytorch.round.script.visible import script_objects
 from torchbft.pytorch.round.step_hooks import StepHooks
 from torchbft.pytorch.sharding.job_checks import unwrap
 from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.pytorch.unfinished import fail_at_exit, too_few_epochs_error, unfinished_error
 from torchbft.runfile.weaknesses import known_weaknesses
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
@@ -100,12 +103,17 @@ class LoopDriver:
         first_rates: The learning rate of each of their innermost groups, before any schedule.
         extensions: The features' parts.
         data: Reads a round's batches.
+        notices: Logs what the user should know.
         was_interrupted: An exception has made the member leave before the run's end.
         checks_step_count: ``step`` is not the script's own call, so it warns if no optimizer steps.
+        is_between_epochs: A pass of ``Swarm.epoch`` has used up its loader, and no step followed.
     """
 
     was_interrupted = False
     checks_step_count = False
+    is_between_epochs = False
+    _deferred: Exception | None = None
+    """An error from a loop's finalizer, which the script has not seen yet."""
     _loop_style: Literal["batches", "step"] | None = None
     _has_looped = False
     _is_guarded = False
@@ -140,7 +148,7 @@ class LoopDriver:
         self._thread = threading.get_ident()
         self._has_seen_script = options.replayable
         is_first = ranks.is_first if ranks.size > 1 else share[0] == 0
-        self._notices = _open_notices(run, peer, folder, is_first=is_first)
+        self.notices = _open_notices(run, peer, folder, is_first=is_first)
 
         with ExitStack() as on_failure:
             if not callable(link):
@@ -150,7 +158,7 @@ class LoopDriver:
             self.extensions = _load_extensions(
                 run, options.extensions, peer, folder, is_task=options.replayable
             )
-            warn = self._notices.once
+            warn = self.notices.once
             hooks = self._step_hooks = StepHooks()
             on_failure.callback(hooks.close)
             initial = offer_model(model, optimizers, schedulers, run, ranks, folder, warn, hooks)
@@ -174,13 +182,13 @@ class LoopDriver:
                 sink = MetricsSink(options.metrics if is_first else None)
                 on_failure.callback(sink.close)
                 node = self._connect(link, initial.layout, on_failure)
-            with self._notices.waiting():
+            with self.notices.waiting():
                 state = node.start(initial)
             del initial  # it may be a copy of the whole model
-            self.work.restore()  # only now, since the node has locked the directory
+            self.work.feedback.restore()  # only now, since the node has locked the directory
 
             bar = ProgressBar(run.training.rounds, options.progress if is_first else False)
-            reporters = Reporters(self._notices, bar, sink)
+            reporters = Reporters(self.notices, bar, sink)
             self.cycle = RoundCycle(
                 run,
                 node,
@@ -203,7 +211,7 @@ class LoopDriver:
             run, model, share[1], keep, self._batches_left, self._announce_lists
         )
         self._attach_extensions(options.member_data, share)
-        atexit.register(self.leave)
+        atexit.register(self._on_exit)
 
     def _create_work(
         self,
@@ -234,27 +242,29 @@ class LoopDriver:
     ) -> None:
         cycle = self.cycle
         create = self.extensions.data_factory() or member_data
-        self.data = create(self.run, cycle, self._notices, peer=self.peer, share=share)
+        self.data = create(self.run, cycle, self.notices, peer=self.peer, share=share)
         self.data.read_seed = self.extensions.read_seed if self.extensions.is_audited else None
         self.data.ranks = self.ranks
         member = JoinedMember(
             cycle.node,
             self.peer,
             share,
-            self._notices.once,
+            self.notices.once,
             cycle.script.is_private,
             cycle.awaits_weights,
-            self.work.note_overwritten,
+            self.work.sync.note_overwritten,
             self.observed,
             self.folder,
-            lambda: cycle.round,
+            lambda: cycle.position.round,
         )
         self.extensions.on_join(member)
 
     def _announce_lists(self, source: object) -> None:
         node = self.cycle.node
-        if self.folder and node.compares_lists and save_found_lists(self.folder, source):
-            node.announce_lists()
+        if not self.cycle.script.may_announce_data():
+            return
+        if self.folder and node.link.compares_setup and save_found_lists(self.folder, source):
+            node.link.announce_lists()
 
     def _connect(
         self,
@@ -293,11 +303,13 @@ class LoopDriver:
         return self.cycle.inner_step * self.run.training.accumulate + self.work.batches
 
     def _advance(self, batches: int) -> None:
-        self.cycle.script.rates.end_batches(self._position, batches)
+        self.cycle.script.rates.end_batches(
+            self._position, batches, begins_round=not self.work.batches
+        )
         self.cycle.advance(batches)
 
     def _batches_left(self) -> int:
-        return self.cycle.round_batches - self.work.batches
+        return self.cycle.position.round_batches - self.work.batches
 
     @property
     def can_loop_no_more(self) -> bool:
@@ -315,20 +327,21 @@ class LoopDriver:
             read = self.data.reader(train_set, batch_size, options)
             self.observed.note_source(train_set, options)
             self.observed.preview = self.data.preview
-        guard = PrefetchGuard(self.run.training.accumulate, self._thread, self._notices.once)
+        guard = PrefetchGuard(self.run.training.accumulate, self._thread, self.notices.once)
         rounds = self._rounds(read, guard, LoopSource(train_set, options.collate))
         return GuardedBatches(rounds, guard, self.cycle.suspend)
 
     def begin(self) -> bool:
         """See ``Swarm.begin``."""
         self._set_loop_style("step")
+        self.is_between_epochs = False
         # The script opens its rounds from now on, so ``RoundOpener`` is no longer needed.
         self._hooks.observer = TrainingObserver()
         self._hooks.reduce()
         self.cycle.randomness.resume()
-        if self.work.is_set_aside:
+        if self.work.weights.is_set_aside:
             self.cycle.script.weights.check("between two rounds")
-        self.work.unsuspend()
+        self.work.weights.unsuspend()
         if not self.cycle.phase.has_left:
             with self.leaving_on_error():
                 self.see_script()
@@ -337,29 +350,33 @@ class LoopDriver:
 
     def load_agreed(self) -> None:
         """See ``Swarm.load_agreed``."""
-        self.work.unshift()
-        if self.work.is_set_aside:
+        if not self.work.batches:
+            self.work.weights.unshift()
+        if self.work.weights.is_set_aside:
             self.cycle.script.weights.note()
 
     def step(self, loss: Tensor | float | None) -> bool:
         """See ``Swarm.step``."""
         cycle = self.cycle
         was_open = cycle.phase.is_open
+        if cycle.over is not None or cycle.phase.has_left:  # first, since ``begin`` may raise
+            self.work.load(cycle.position.state)
         if not self.begin():
-            self.work.load(self.cycle.state)
-            self._notices.once(
+            self.notices.once(
                 "the run is over, so this step was undone and the model holds the agreed weights;"
                 " end the loop when swarm.step() returns False"
             )
             return False
         if not was_open:
-            self._notices.once(
+            self.notices.once(
                 "the first step ran before its round was open and was undone; call swarm.begin()"
                 " before the first batch"
             )
-        is_sampled = self._sampler is not None and self._sampler.served == cycle.ledger_round
+        is_sampled = (
+            self._sampler is not None and self._sampler.served == cycle.position.ledger_round
+        )
         if not (self.private or is_sampled):
-            self._notices.once(
+            self.notices.once(
                 "this run assigns samples to members, but the loop does not train on them, so"
                 " members may train on the same batches; pass swarm.batch_sampler(dataset) to the"
                 " DataLoader as batch_sampler, or create the run with torchbft init --private"
@@ -371,7 +388,7 @@ class LoopDriver:
             return True
         accumulate = self.run.training.accumulate
         if self.checks_step_count and self._batches_left() <= accumulate:
-            cycle.script.steps.end_round(cycle.round_batches, accumulate)
+            cycle.script.steps.end_round(cycle.position.round_batches, accumulate)
         with self.leaving_on_error():
             if Rehearsal.active is not None:
                 Rehearsal.active.check_split()
@@ -383,7 +400,7 @@ class LoopDriver:
         with self.leaving_on_error():
             own: Iterable[Batch] = own_data(loader)
         if self._sampler is None:
-            passes = Passes.of(own, self.cycle.round)
+            passes = Passes.of(own, self.cycle.position.round)
             self.data.check_sampling(own)
             self.observed.note_epoch(own)
             self.observed.preview = partial(passes.preview, lambda: passes)
@@ -391,7 +408,7 @@ class LoopDriver:
 
     def hand_out(self, batch: Batch) -> Batch:
         """Return a batch of the open round as the loop gets it."""
-        self.observed.note_batch(batch, self.cycle.ledger_round)
+        self.observed.note_batch(batch, self.cycle.position.ledger_round)
         return hooked_batch(batch, self._hook)
 
     def feed(self, sampler: RoundBatchSampler, dataset: MapStyle) -> None:
@@ -423,13 +440,14 @@ class LoopDriver:
         if isinstance(loss, Tensor):
             loss = loss.detach().clone()  # a CUDA graph reuses the memory of its outputs
         if self.extensions.position is None and not is_judging():
-            self.cycle.losses.append(loss)
+            self.cycle.position.losses.append(loss)
 
     def leave(self) -> None:
         """See ``Swarm.leave``."""
         if get_worker_info() is not None:  # a forked worker must not close its parent's link
             return
-        atexit.unregister(self.leave)
+        if self._deferred is None:
+            atexit.unregister(self._on_exit)
         self.extensions.close()
         self._step_hooks.close()
         self.work.hooks.close()
@@ -440,6 +458,45 @@ class LoopDriver:
         with closing(self.ranks):
             self.cycle.leave()
 
+    def close(self, *, is_deliberate: bool) -> Exception | None:
+        """Leave for the script, and return the error that its loop could not raise, if any.
+
+        Args:
+            is_deliberate: The script has called ``leave``, or is failing. Otherwise it has only
+                reached the end of its ``with`` block, or its own end.
+        """
+        cycle = self.cycle
+        error, self._deferred = self._deferred, None
+        is_running = cycle.over is None and not cycle.phase.has_left
+        is_short = is_running and self.is_between_epochs and not cycle.stop_vote.is_cast
+        self.leave()
+        if is_short and not is_deliberate:
+            cycle.open()  # sets ``over``
+            assert cycle.over is not None, "this member has left"
+            return too_few_epochs_error(self.run, cycle.over)
+        return error
+
+    def _on_exit(self) -> None:
+        has_failed = hasattr(sys, "last_value")  # Python has printed an uncaught exception
+        error = self.close(is_deliberate=has_failed or notebooks.is_interactive())
+        if error is None or has_failed:
+            return
+        if Rehearsal.active is None:
+            fail_at_exit(error)
+        else:  # ``torchbft up`` reads from the nodes how the run has ended
+            _log.error("%s", error)
+
+    @contextmanager
+    def deferring_errors(self) -> Iterator[None]:
+        """Keep an error for ``close``. Python would ignore it in the finalizer of a generator."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001
+            _log.error("the last round failed after the loop's break: %s", error)
+            self._deferred = error
+            atexit.unregister(self._on_exit)
+            atexit.register(self._on_exit)
+
     def finish(self) -> None:
         """Leave, and stop watching the model and the optimizers."""
         self.leave()
@@ -448,8 +505,7 @@ class LoopDriver:
     def make_way(self) -> None:
         """Leave, and free the model and the member's directory for another ``join``."""
         self.finish()
-        if self.cycle.node.link is not None:
-            connect.stop_node(self.cycle.node.link)
+        connect.stop_node(self.cycle.node.link)
 
     def see_script(self, objects: Mapping[str, Any] | None = None) -> None:
         """See ``Swarm.see_script``."""
@@ -479,11 +535,21 @@ class LoopDriver:
         self._loop_style = loop
 
     def _open(self) -> bool:
-        """Make sure that a round is open; leaves and returns False once the run is over."""
+        """Make sure that a round is open; leaves and returns False once the run is over.
+
+        Every kind of loop asks for its next step here, so this is where they all fail.
+
+        Raises:
+            UnfinishedError: The run has not finished, and the script has not left it.
+        """
         if self.cycle.phase.is_open:
             return True
         with self.leaving_on_error():
             is_open = self.cycle.open() is not None
+            over = None if self.cycle.is_abandoned else self.cycle.over
+            if over is not None and (error := unfinished_error(self.run, over)):
+                self._deferred = None
+                raise error
         # Without a loop yet, this was only a forward pass, and ``batches`` may still follow.
         if not is_open and self._loop_style is not None:
             self.leave()
@@ -492,7 +558,7 @@ class LoopDriver:
     def _open_for_step(self) -> bool:
         is_open = self._open()
         if is_open:
-            self.cycle.script.before_batch(self.cycle.state.inner_step)
+            self.cycle.script.before_batch(self.cycle.position.state.inner_step)
             self.extensions.before_step()
         return is_open
 
@@ -514,9 +580,9 @@ class LoopDriver:
                 self.extensions.start(source)
             while self._open():
                 for batch in read():
-                    self.observed.note_batch(batch, cycle.ledger_round)
+                    self.observed.note_batch(batch, cycle.position.ledger_round)
                     hooks.observer = guard
-                    cycle.script.before_batch(cycle.state.inner_step)
+                    cycle.script.before_batch(cycle.position.state.inner_step)
                     self.extensions.before_batch(self.batch_index, batch)
                     yield hooked_batch(batch, self._hook)
                     self._count_batch(guard)
@@ -530,9 +596,10 @@ class LoopDriver:
             hooks.observer = TrainingObserver()
             # A loop that counts its own steps breaks after the last, which must still be sent.
             if guard.stepped and cycle.is_at_last_batch():
-                self.work.unsuspend()
-                cycle.advance(1)
-                cycle.open()
+                self.work.weights.unsuspend()
+                with self.deferring_errors():
+                    cycle.advance(1)
+                    self._open()
             raise
         finally:
             if not is_exiting():
@@ -542,7 +609,7 @@ class LoopDriver:
 
     def _count_batch(self, guard: PrefetchGuard) -> None:
         """Count the batch that the loop's body has trained on. The round's last one ends it."""
-        self.work.unsuspend()
+        self.work.weights.unsuspend()
         self._hooks.observer = TrainingObserver()
         if self.cycle.phase.has_left:  # the body called leave()
             return
@@ -552,9 +619,9 @@ class LoopDriver:
         script = self.cycle.script
         accumulate = self.run.training.accumulate
         count = accumulate if script.is_private else 1
-        if self.batch_index + count >= self.cycle.round_batches:
+        if self.batch_index + count >= self.cycle.position.round_batches:
             guard.check_round()  # before the update leaves
-            script.steps.end_round(self.cycle.round_batches, accumulate)
+            script.steps.end_round(self.cycle.position.round_batches, accumulate)
         if not guard.needs_model_hooks:
             self._hooks.reduce()
         self._advance(count)
@@ -562,6 +629,7 @@ class LoopDriver:
     def _check_only_loop(self) -> None:
         """Reject a second loop, which would wait forever for the first one's batches."""
         if self.cycle.over is not None and self._has_looped:
+            self._open()  # raises unless the run has finished
             _log.warning(
                 "the run is over: one loop over batches() runs through all rounds. Move per-epoch"
                 " work, such as evaluation and scheduler steps, into swarm.on_round"
@@ -598,7 +666,7 @@ def _load_extensions(
     *,
     is_task: bool,
 ) -> TrainerExtensions:
-    extensions = given or [create(run) for create in parts("trainer", run)]
+    extensions = given or [create(run) for create in TRAINER_PARTS.parts(run)]
     if not is_task:
         extensions = [extension.for_loop(peer, folder) for extension in extensions]
     return TrainerExtensions(run, extensions)

@@ -29,22 +29,19 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from torchbft.primitives.errors import MisuseError
-from torchbft.primitives.metric_names import is_minimized
+from torchbft.primitives.metric_names import Mode
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.site_metrics import RoundMetrics
 from torchbft.pytorch.counted_loops import CountedLoops
 from torchbft.pytorch.data import Batch, MapStyle
-from torchbft.pytorch.data import check_dataset as check_dataset
-from torchbft.pytorch.driver import SCHEDULER_CADENCE_FILE as SCHEDULER_CADENCE_FILE
-from torchbft.pytorch.driver import WAIT_SECONDS as WAIT_SECONDS
 from torchbft.pytorch.driver import LoopDriver, LoopOptions
 from torchbft.pytorch.export.configuration import save_configuration
 from torchbft.pytorch.export.model_config import update_model_config
-from torchbft.pytorch.features.extension import (
+from torchbft.pytorch.extensions.base import (
     LossFunction,
     LossMeasure,
 )
-from torchbft.pytorch.features.loop_step import LoopStep, TrainStep
+from torchbft.pytorch.extensions.loop_step import LoopStep, TrainStep
 from torchbft.pytorch.joining import notebooks
 from torchbft.pytorch.joining.meanings import declared_lists
 from torchbft.pytorch.links import connect
@@ -55,18 +52,21 @@ from torchbft.pytorch.loading.sampling import RoundBatchSampler
 from torchbft.pytorch.loading.streams import Passes
 from torchbft.pytorch.loading.workers import ReadOptions
 from torchbft.pytorch.reporting.progress import Metrics
-from torchbft.pytorch.round.evaluation import Measured
+from torchbft.pytorch.round.measurement import Measured
 from torchbft.pytorch.round.optimizers.kind import optimizer_profile, report_optimizers
 from torchbft.pytorch.round.script.kept import Stateful
 from torchbft.pytorch.round.script.privacy import without_privacy_wrapper
-from torchbft.pytorch.round.script.visible import script_objects, with_loss_parameters
+from torchbft.pytorch.round.script.visible import (
+    script_objects,
+    script_schedulers,
+    with_loss_parameters,
+)
 from torchbft.pytorch.sharding.job_checks import data_share, unwrap
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.tuning.own_model import OwnModel, tune
 from torchbft.pytorch.tuning.rehearsed import measure_site
 from torchbft.pytorch.tuning.search import MAX_STEPS
-from torchbft.storage.retention import Mode, load_policy, unknown_direction, update_policy
-from torchbft.tensors.files.state_file import START_FILE as START_FILE
+from torchbft.storage.retention import load_policy, update_policy
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 
@@ -78,8 +78,8 @@ class Swarm:
 
     Drive it with ``batches``, ``steps``, ``epoch`` or ``step``. Whenever the member leaves or the
     run ends, the model holds the latest agreed weights. As a context manager, it leaves the run on
-    exit. A run that halts raises no exception: the loop ends, a warning is logged, and ``over`` has
-    the reason.
+    exit. If the run halts, the node stops or the member is removed, every kind of loop raises
+    ``UnfinishedError`` on all ranks. The script's own ``break`` or ``leave`` is no error.
 
     Args:
         run: The run's settings.
@@ -165,7 +165,7 @@ class Swarm:
     @property
     def state(self) -> AgreedState:
         """The latest agreed state. With a sharded model, only rank 0 can read its tensors."""
-        return self._driver.cycle.state
+        return self._driver.cycle.position.state
 
     @property
     def round(self) -> int:
@@ -173,12 +173,12 @@ class Swarm:
         replayed = self._driver.extensions.position
         if replayed is not None:
             return replayed.inner_step // self.run.training.inner_steps
-        return self._driver.cycle.round
+        return self._driver.cycle.position.round
 
     @property
     def ledger_round(self) -> int:
         """The ledger's number of the round in progress, which counts void rounds too."""
-        return (self._driver.extensions.position or self._driver.cycle).ledger_round
+        return (self._driver.extensions.position or self._driver.cycle.position).ledger_round
 
     @property
     def inner_step(self) -> int:
@@ -239,6 +239,7 @@ class Swarm:
             ConfigError: The dataset is empty, or the dataset or batch size is not the run's.
             MisuseError: The data has no indices although the run assigns them, the session uses
                 ``step``, an earlier loop left the run, or a wrapper reads batches ahead.
+            UnfinishedError: The run has ended for this member without finishing.
         """
         reject_worker_process()
         self._rejoin_if(self._driver.can_loop_no_more)
@@ -254,6 +255,7 @@ class Swarm:
 
         Raises:
             MisuseError: The session uses ``batches``, or the body calls ``step``.
+            UnfinishedError: The run has ended for this member without finishing.
 
         Example:
             >>> import torch, torchbft
@@ -277,14 +279,17 @@ class Swarm:
         """Yield one pass over your own DataLoader, inside a loop over epochs.
 
         It counts the steps and exchanges updates, and the member judges on the loader's data. A
-        round may span two epochs. The pass ends with the run, and later ones are empty, so give the
-        loop enough epochs for the run's steps.
+        round may span two epochs. The pass ends with the run, and later ones are empty. The epoch
+        that reaches the run's number of steps goes on through any repeated rounds, except under
+        differential privacy. If the epochs run out first, the ``with`` block raises at its end, or
+        else the script exits with an error. To end early on purpose, call ``stop`` or ``leave``.
 
         Args:
             loader: Any re-iterable of batches. The run should have private data.
 
         Raises:
             MisuseError: The session uses ``batches``, or the body calls ``step``.
+            UnfinishedError: The run has ended for this member without finishing.
         """
         self._rejoin_if(self._driver.was_interrupted)
         return self._loops.epoch(loader)
@@ -297,10 +302,11 @@ class Swarm:
         call it before the first batch so that its loading and augmentation are seeded too.
 
         Returns:
-            False if the run is over or this member has left it.
+            False if the run has finished or this member has left it.
 
         Raises:
             MisuseError: The session uses ``batches``.
+            UnfinishedError: The run has ended for this member without finishing.
         """
         self._rejoin_if(self._driver.was_interrupted)
         return self._driver.begin()
@@ -329,11 +335,12 @@ class Swarm:
             loss: The step's training loss, as for ``record``.
 
         Returns:
-            False once the run is over or this member has left it. The model then holds the agreed
-            weights, and every further call restores them.
+            False once the run has finished or this member has left it. The model then holds the
+            agreed weights, and every further call restores them.
 
         Raises:
             MisuseError: The session uses ``batches``.
+            UnfinishedError: The run has ended for this member without finishing.
         """
         self._rejoin_if(self._driver.was_interrupted)
         self._loops.check_not_counting()
@@ -418,15 +425,13 @@ class Swarm:
         Args:
             metric: A name that ``on_round`` or a framework's evaluation reports.
             mode: ``"min"`` or ``"max"``. By default the name decides, as for ``hd95`` or ``dice``.
-                For an unknown name, a warning is logged and its trend against the loss decides.
+                For any other name, both extremes are kept, and ``export`` asks which is best.
 
         Raises:
             ConfigError: An argument is invalid.
         """
         if self.folder is not None:
             update_policy(self.folder, self.run, best=metric, mode=mode)
-            if metric and is_minimized(metric, mode) is None:
-                _log.warning("%s", unknown_direction(metric))
 
     def keep_round(self) -> None:
         """Keep the checkpoint of the latest agreed model, for ``torchbft export --round``."""
@@ -556,14 +561,20 @@ class Swarm:
         Raises:
             MisuseError: This member has left, or the run's format has no stop votes.
         """
-        self._driver.cycle.vote_stop()
+        cycle = self._driver.cycle
+        cycle.stop_vote.cast(cycle.phase)
 
     def leave(self) -> None:
         """Load the agreed weights and leave the run, which continues without this member.
 
         Progress in an unfinished round is discarded. Further calls do nothing.
+
+        Raises:
+            UnfinishedError: The loop ended with a ``break`` after the run's last step, and the run
+                then failed to finish.
         """
-        self._driver.leave()
+        if (error := self._driver.close(is_deliberate=True)) is not None:
+            raise error
 
     def see_script(self, objects: Mapping[str, Any] | None = None) -> None:
         """For integrations: name the objects to keep or to watch, before the first round opens."""
@@ -576,8 +587,10 @@ class Swarm:
     def __enter__(self) -> Swarm:
         return self
 
-    def __exit__(self, *exception: object) -> None:
-        self.leave()
+    def __exit__(self, kind: type[BaseException] | None, *details: object) -> None:
+        error = self._driver.close(is_deliberate=kind is not None)
+        if error is not None and kind is None:
+            raise error
 
     def _adopt(self, driver: LoopDriver) -> None:
         self._driver = driver
@@ -590,8 +603,8 @@ class Swarm:
         self.ranks = driver.ranks
         self.observed = driver.observed
         self.replays = driver.extensions
-        self.report_evaluation = driver.cycle.report_evaluation
-        self.report_measurement = driver.cycle.report_measurement
+        self.report_evaluation = driver.cycle.reports.report_evaluation
+        self.report_measurement = driver.cycle.reports.report_measurement
         self.holding_link = driver.cycle.holding_link
 
     def _register(self, name: str, apply: Callable[[LoopDriver], None]) -> None:
@@ -657,7 +670,8 @@ def join(
             or tensor parallelism. Its architecture must be the same at every member. If the run
             pins its initial weights, it may be on the meta device.
         optimizer: The inner optimizer, or several.
-        scheduler: A learning-rate scheduler, or several. They are advanced to the agreed step.
+        scheduler: A learning-rate scheduler, or several. They are advanced to the agreed step. By
+            default, the optimizer's torch schedulers among the caller's variables.
         private: Train on this member's own data. By default, the run file's data mode decides.
             If it is given, it must match that.
         process_group: Makes a DDP or sharded job one member. Every rank calls ``join``, and only
@@ -722,6 +736,8 @@ def join(
         link = folder = private = None
     if process_group is None:
         model = with_loss_parameters(model, _as_tuple(optimizer), script_objects())
+    if scheduler is None:
+        scheduler = script_schedulers(_as_tuple(optimizer), script_objects(), (keep or {}).values())
     ranks = Ranks(process_group)
     directory: Path | None = None
 
@@ -789,6 +805,3 @@ def _as_tuple(value: Any) -> tuple[Any, ...]:
     if value is None:
         return ()
     return tuple(value) if isinstance(value, list | tuple) else (value,)
-
-
-HABITS = SCHEDULER_CADENCE_FILE  # released name

@@ -10,7 +10,8 @@ from __future__ import annotations
 import copy
 import logging
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -18,7 +19,7 @@ import msgspec
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.diversity import PRIVATE_RULE
 from torchbft.primitives.errors import DecodeError, HaltError, MisuseError
-from torchbft.primitives.features import features, parts
+from torchbft.primitives.features import Layer, features
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import (
@@ -32,7 +33,7 @@ from torchbft.primitives.site_metrics import CountedSites, RoundMetrics, SiteRep
 from torchbft.protocols.fingerprints import mismatch_warning
 from torchbft.protocols.round.roles.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import permutation, round_samples
-from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
+from torchbft.pytorch.links.base import NodeLink, RoundOutcome, RoundStart, RunOver
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.sharding.state_shard import StateShard
 from torchbft.tensors.advance import LedgerFields
@@ -43,10 +44,12 @@ from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.step.left_out import LeftOutWatch
+from torchbft.tensors.step.round_aggregate import Advanced
 
 LONGEST_WAIT_S = 120.0
 """Seconds that a trainer waits for the other threads, so that a test fails instead of hanging."""
 
+IN_PROCESS_PARTS: Layer[Callable[[RunSpec], Any]] = Layer("in_process")
 _NEED_NODES = (
     "audits",
     "adaptive_steps",
@@ -145,6 +148,66 @@ class Slices:
         return [taken[start : start + self.count] for start in range(0, len(taken), self.count)]
 
 
+class InProcessRounds:
+    """Ends rounds in place of the ledger and the nodes, for ``LocalSwarm`` and the benchmarks.
+
+    Args:
+        run: The run's settings.
+        state: The state before the first round.
+        pipeline: The codec, the rule and the outer optimizer.
+        f: How many of a round's updates may be Byzantine.
+        slices: The assigned samples, whose position each state records.
+
+    Attributes:
+        state: The agreed state.
+        round: The open round, as the ledger numbers it.
+        steps: Each member's inner steps, or empty if all take the run's.
+    """
+
+    def __init__(
+        self,
+        run: RunSpec,
+        state: AgreedState,
+        pipeline: UpdatePipeline,
+        f: int,
+        slices: Slices | None = None,
+    ) -> None:
+        self._run = run
+        self.state = state
+        self.pipeline = pipeline
+        self.f = f
+        self._position = slices or Slices(run, 0)
+        self.round = state.round
+        self.steps: Mapping[str, int] = {}
+
+    def candidates(self, updates: Mapping[str, PayloadReader]) -> RoundCandidates:
+        """Return the states that the open round could end with, given these updates."""
+        ledger = next_ledger_fields(self._run, self.state, self.steps)
+        ledger = replace(ledger, pass_index=self._position.passes, cursor=self._position.cursor)
+        if self._run.format.repeats_void_rounds:
+            ledger = replace(ledger, round=self.round + 1)
+        ordered = dict(sorted(updates.items()))
+        return RoundCandidates(self.pipeline, self.state, ordered, self.f, ledger)
+
+    def close(
+        self,
+        updates: Mapping[str, PayloadReader],
+        step: Callable[[RoundCandidates], tuple[AgreedState, Advanced]] = RoundCandidates.step,
+    ) -> Advanced:
+        """End the open round with its accepted updates. Screening passes its own ``step``."""
+        self.state, advanced = step(self.candidates(updates))
+        self.round += 1
+        return advanced
+
+
+def next_ledger_fields(run: RunSpec, state: AgreedState, steps: Mapping[str, int]) -> LedgerFields:
+    """Return the counters of the state after ``state``, in a run without assigned samples."""
+    inner_step = state.inner_step + run.training.inner_steps
+    digests = state.membership_digest, state.credit_digest
+    weights = run.aggregation.member_weights or {}
+    return LedgerFields(state.round + 1, inner_step, 0, 0, *digests, steps, weights)
+
+
 class LocalSwarm:
     """Runs the rounds for several trainers in threads of this process.
 
@@ -158,7 +221,6 @@ class LocalSwarm:
     Attributes:
         peers: The members' names.
         payloads: The submitted updates, by (round, member).
-        roots: The ``trace_root`` and ``local_root`` that came with each of them.
         reports: (round, member, loss, accuracy, training loss) for each evaluation.
         metrics: The named metrics that each member knows, by round.
         screening: Screens the rounds, in a run that does. Its ``latest`` is the last result.
@@ -178,7 +240,6 @@ class LocalSwarm:
         self.run, self.peers = run, tuple(PeerId(m.name) for m in run.contributors)
         self.reports: list[tuple[int, PeerId, float, float | None, float | None]] = []
         self.payloads: dict[tuple[int, PeerId], bytes] = {}
-        self.roots: dict[tuple[int, PeerId], tuple[bytes, bytes]] = {}
         self.changed = threading.Condition()
         self.active = set(self.peers)
         self.abstentions: dict[tuple[int, PeerId], str] = {}
@@ -189,18 +250,18 @@ class LocalSwarm:
         self._needs_repair = False
         self._data_digests: dict[str, bytes] = {}
         self._void_streak = 0
-        self._last_accepted: dict[PeerId, int] = {}
+        self._last_accepted: dict[str, int] = {}
         self.metrics: dict[PeerId, dict[int, RoundMetrics]] = {peer: {} for peer in self.peers}
         self._left_out = {peer: LeftOutWatch(run, peer) for peer in self.peers}
         self._pipeline = UpdatePipeline.from_run(run)
         self._slices = Slices(run, samples or run.data.samples)
         self._void, self._refused = frozenset(void), frozenset(refused)
         self._initial: dict[PeerId, AgreedState] = {}
-        self._state, self._round = resume, 0 if resume is None else resume.round
+        self._started = None if resume is None else self._rounds_from(resume)
         self._starts: dict[PeerId, RoundStart] = {}
         self._outcomes: dict[int, dict[PeerId, RoundOutcome]] = {}
         self.jobs = {peer: JobRunner(lambda kind, result, failure: None) for peer in self.peers}
-        self.screening = next((create(run) for create in parts("in_process", run)), None)
+        self.screening = next((create(run) for create in IN_PROCESS_PARTS.parts(run)), None)
         for feature in features() if len(self.peers) > 1 else ():
             if feature.name in _NEED_NODES and feature.is_enabled(run):
                 _log.warning(
@@ -221,17 +282,22 @@ class LocalSwarm:
         """Implement ``NodeLink.start``: wait until every member has started."""
         self._initial[peer] = initial
         self._wait(lambda: self.active <= self._initial.keys())
-        if self._state is None:
+        if self._started is None:
             offers = (self._initial[name] for name in sorted(self._initial))
-            self._state = next((x for x in offers if not isinstance(x, StateShard)), None)
-        if self._state is None:
-            what, hint = "no member has the initial weights", "pass them as resume=..."
-            raise MisuseError(what, hint=hint, code="uninitialized-tensor")
-        if self._state.layout.architecture != initial.layout.architecture:
+            state = next((x for x in offers if not isinstance(x, StateShard)), None)
+            if state is None:
+                what, hint = "no member has the initial weights", "pass them as resume=..."
+                raise MisuseError(what, hint=hint, code="uninitialized-tensor")
+            self._started = self._rounds_from(state)
+        if self._rounds.state.layout.architecture != initial.layout.architecture:
             raise MisuseError(
                 f"the model of {peer} differs from the others'", code="model-mismatch"
             )
-        return self._state
+        return self._rounds.state
+
+    def _rounds_from(self, state: AgreedState) -> InProcessRounds:
+        f = self.run.contributor_faults.f
+        return InProcessRounds(self.run, state, self._pipeline, f, self._slices)
 
     def opened(self, peer: PeerId) -> RoundStart | RunOver:
         """Implement ``NodeLink.next_round``."""
@@ -249,7 +315,7 @@ class LocalSwarm:
             finished = {
                 name for number, name in (*self.payloads, *self.abstentions) if number == round
             }
-            if round == self._round and self.active <= finished | self._leaving_after_stop():
+            if round == self._rounds.round and self.active <= finished | self._leaving_after_stop():
                 self._review_if_due()
                 if not self._is_stopped():
                     self._close()
@@ -259,7 +325,7 @@ class LocalSwarm:
         return self._outcomes[round][peer] if round in self._outcomes else self._finished()
 
     def announced(self, peer: PeerId, digest: bytes) -> None:
-        """Implement ``ControlLink.announce_data``: compare the digests once all are known."""
+        """Implement ``NodeLink.announce_data``: compare the digests once all are known."""
         self._data_digests[peer] = digest
         if self.active <= self._data_digests.keys():
             for name in sorted(self.active):
@@ -267,7 +333,7 @@ class LocalSwarm:
                     _log.warning("%s", warning)
 
     def polled(self, peer: PeerId, timeout: float) -> RunOver | None:
-        """Implement ``ControlLink.poll``. Only a member that is leaving polls with a timeout."""
+        """Implement ``NodeLink.poll``. Only a member that is leaving polls with a timeout."""
         if timeout:
             self._leaving.add(peer)
             self.changed.notify_all()
@@ -290,7 +356,7 @@ class LocalSwarm:
         """After the stop votes, try the last model. It borrows models, so no member may train."""
         if self.screening is None or self._untried is None or not self._has_stop_quorum():
             return
-        with self._judges(self._round - 1) as judges:
+        with self._judges(self._rounds.round - 1) as judges:
             notice = self.screening.review(self._untried, judges)
         self._untried = None
         self._needs_repair = bool(notice)
@@ -304,7 +370,7 @@ class LocalSwarm:
         return self.screening.trainers(waiting, self._submitted(round))
 
     def _finished(self) -> RunOver:
-        state = self._agreed()
+        state = self._rounds.state
         if not state.inner_step:
             return RunOver("halted", "no round was completed, so nothing was trained", state)
         return RunOver("finished", "stopped early by vote" if self._is_stopped() else "", state)
@@ -317,10 +383,12 @@ class LocalSwarm:
 
     def over(self, peer: PeerId) -> RunOver | None:
         """Return how the run ended for a member, or None while it is in progress."""
-        state, training = self._agreed(), self.run.training
+        state, training = self._rounds.state, self.run.training
         if peer not in self.active:
             return RunOver("stopped", "this peer left", state)
-        used = self.run.format.rounds_used(self._round, state.inner_step // training.inner_steps)
+        used = self.run.format.rounds_used(
+            self._rounds.round, state.inner_step // training.inner_steps
+        )
         if used >= training.rounds or self._is_stopped():
             return self._finished()
         if self.run.format.repeats_void_rounds and self._void_streak >= MAX_VOID_STREAK:
@@ -336,9 +404,9 @@ class LocalSwarm:
             positions = [*self._slices.take(len(self.peers))]
         self._starts = {
             peer: RoundStart(
-                self._round,
+                self._rounds.round,
                 indices,
-                self._agreed(),
+                self._rounds.state,
                 self.peers,
                 self._seed(peer),
                 self._last_accepted.get(peer, -1),
@@ -348,7 +416,7 @@ class LocalSwarm:
 
     def _seed(self, peer: PeerId) -> bytes:
         """Members of one process have no secrets; the run's seed keeps experiments repeatable."""
-        number = self._round.to_bytes(8, "big")
+        number = self._rounds.round.to_bytes(8, "big")
         return sha256("local/round-seed", bytes.fromhex(self.run.seed), peer.encode(), number)
 
     def _submitted(self, round: int) -> dict[PeerId, bytes]:
@@ -357,8 +425,8 @@ class LocalSwarm:
     @standard_tensor_defaults()
     def _close(self) -> None:
         """Decode and aggregate the submitted updates, and record every member's outcome."""
-        number, before = self._round, self._agreed()
-        decoded: dict[PeerId, PayloadReader] = {}
+        number, before = self._rounds.round, self._rounds.state
+        decoded: dict[str, PayloadReader] = {}
         reasons = {
             peer: "abstained" if (number, peer) in self.abstentions else "absent"
             for peer in self.peers
@@ -375,8 +443,10 @@ class LocalSwarm:
         self._void_streak = self._void_streak + 1 if void else 0
         self._untried = None
         self._needs_repair = False
-        if not void:
-            self._state = self._aggregate(before, decoded)
+        if void:
+            self._rounds.round += 1
+        else:
+            self._aggregate(decoded)
             self._last_accepted |= dict.fromkeys(decoded, number)
         dropped = () if void or self.screening is None else self.screening.latest.dropped
         self._outcomes[number] = {
@@ -385,51 +455,41 @@ class LocalSwarm:
                 peer in decoded and not void,
                 void,
                 "void" if void else reasons[peer] if peer not in decoded else "",
-                self._agreed(),
-                () if void else tuple(sorted(decoded)),
+                self._rounds.state,
+                () if void else tuple(map(PeerId, sorted(decoded))),
                 tuple(map(PeerId, dropped)),
             )
             for peer in self.peers
         }
-        self._round, self._starts = number + 1, {}
+        self._starts = {}
 
-    def _aggregate(self, before: AgreedState, decoded: dict[PeerId, PayloadReader]) -> AgreedState:
-        f = self.run.contributor_faults.f
-        ledger = LedgerFields(
-            round=(self._round if self.run.format.repeats_void_rounds else before.round) + 1,
-            inner_step=before.inner_step + self.run.training.inner_steps,
-            pass_index=self._slices.passes,
-            cursor=self._slices.cursor,
-            membership_digest=before.membership_digest,
-            credit_digest=before.credit_digest,
-            weights=self.run.aggregation.member_weights or {},
-        )
-        candidates = RoundCandidates(
-            self._pipeline, before, dict(sorted(decoded.items())), f, ledger
-        )
-        if self.screening is None:
-            after, advanced = candidates.step()
-        else:
-            is_last = self._has_stop_quorum()
-            with self._judges(self._round) as judges:
-                after, advanced = self.screening.step(candidates, judges, is_last=is_last)
-            if self.screening.is_untried:
-                self._untried = candidates
-            if notice := self.screening.notice:
-                _log.warning("%s", notice)
-        for peer in decoded:
-            if warning := self._left_out[peer].observe(advanced, decoded, f, {}):
+    def _aggregate(self, decoded: dict[str, PayloadReader]) -> None:
+        rounds = self._rounds
+        advanced = rounds.close(decoded, self._screen if self.screening else RoundCandidates.step)
+        for peer in map(PeerId, decoded):
+            if warning := self._left_out[peer].observe(advanced, decoded, rounds.f, {}):
                 _log.warning("%s", warning)
-        return after
 
-    def _agreed(self) -> AgreedState:
-        if self._state is None:
+    def _screen(self, candidates: RoundCandidates) -> tuple[AgreedState, Advanced]:
+        assert self.screening is not None, "the run has screening"
+        is_last = self._has_stop_quorum()
+        with self._judges(self._rounds.round) as judges:
+            after, advanced = self.screening.step(candidates, judges, is_last=is_last)
+        if self.screening.is_untried:
+            self._untried = candidates
+        if notice := self.screening.notice:
+            _log.warning("%s", notice)
+        return after, advanced
+
+    @property
+    def _rounds(self) -> InProcessRounds:
+        if self._started is None:
             raise MisuseError("call start() first", where="LocalSwarm", code="not-started")
-        return self._state
+        return self._started
 
 
-class LocalNode:
-    """One member's link to a ``LocalSwarm``. Implements ``NodeLink`` and ``ControlLink``."""
+class LocalNode(NodeLink):
+    """One member's link to a ``LocalSwarm``."""
 
     def __init__(self, swarm: LocalSwarm, peer: PeerId) -> None:
         self._swarm, self.peer = swarm, peer
@@ -438,30 +498,20 @@ class LocalNode:
             self.jobs = swarm.jobs[peer]
 
     def start(self, initial: AgreedState) -> AgreedState:
-        """See ``NodeLink.start``."""
         with self._swarm.changed:
             return self._swarm.started(self.peer, initial)
 
     def next_round(self) -> RoundStart | RunOver:
-        """See ``NodeLink.next_round``."""
         with self._swarm.changed:
             return self._swarm.opened(self.peer)
 
     def submit(
-        self,
-        round: int,
-        payload: bytes | memoryview,
-        trace_root: bytes,
-        local_root: bytes,
-        seconds: float = 0.0,
+        self, round: int, payload: bytes | memoryview, trace_root: bytes, seconds: float = 0.0
     ) -> None:
-        """See ``NodeLink.submit``."""
         with self._swarm.changed:
             self._swarm.payloads[round, self.peer] = bytes(payload)
-            self._swarm.roots[round, self.peer] = (trace_root, local_root)
 
     def outcome(self, round: int) -> RoundOutcome | RunOver:
-        """See ``NodeLink.outcome``."""
         with self._swarm.changed:
             return self._swarm.closed(round, self.peer)
 
@@ -473,14 +523,12 @@ class LocalNode:
         train_loss: float | None,
         seconds: float = 0.0,
     ) -> None:
-        """See ``NodeLink.report``."""
         with self._swarm.changed:
             self._swarm.reports.append((round, self.peer, loss, accuracy, train_loss))
 
     def report_metrics(
         self, round: int, values: dict[str, float | None], samples: int, *, is_public: bool
     ) -> None:
-        """See ``ProcessLink.report_metrics``."""
         swarm = self._swarm
         is_shared = is_public and swarm.run.shares_metrics
         counted = CountedSites(round, swarm.peers, swarm.run.contributor_faults.f)
@@ -491,33 +539,27 @@ class LocalNode:
                     add_record(swarm.metrics[peer], counted)
 
     def known_metrics(self) -> dict[int, RoundMetrics]:
-        """Return the metrics that this member has made or received, by round."""
         with self._swarm.changed:
             return copy.deepcopy(self._swarm.metrics[self.peer])
 
     def abstain(self, round: int, reason: str) -> None:
-        """See ``ControlLink.abstain``."""
         with self._swarm.changed:
             self._swarm.abstentions[round, self.peer] = reason
 
     def vote_stop(self) -> None:
-        """See ``ControlLink.vote_stop``."""
         with self._swarm.changed:
             self._swarm.stop_votes.add(self.peer)
             self._swarm.changed.notify_all()
 
     def poll(self, timeout: float = 0.0) -> RunOver | None:
-        """See ``ControlLink.poll``."""
         with self._swarm.changed:
             return self._swarm.polled(self.peer, timeout)
 
     def announce_data(self, digest: bytes) -> None:
-        """See ``ControlLink.announce_data``."""
         with self._swarm.changed:
             self._swarm.announced(self.peer, digest)
 
     def leave(self) -> None:
-        """See ``NodeLink.leave``."""
         with self._swarm.changed:
             self._swarm.active.discard(self.peer)
             self._swarm.changed.notify_all()

@@ -44,7 +44,13 @@ _log = logging.getLogger(__name__)
 RELEASED_DIGESTS = {
     "72db2deacb0a8b750e57d3675a26f34c75f77486bdd0c6ba136dee644f757361": (  # tasks/digits.py
         "04a9365a48af754ba9493649eabc366f265ee164a034fb2ca12a83558d95ea17"
-    )
+    ),
+    "d418d96bfda644eb6d0534a471f1fa8a4aacbe905a52a711940b22a076bac375": (  # tasks/lora.py
+        "0e4ef62f8c3380cff15cb0c9585f821b6a2d55b9ccf4b07d7bb3c7f72198a51e"
+    ),
+    "d6e160135fbae1dfb47b9af746b5245c4899cd716dc4a40902abd9d1c176991d": (  # tasks/rl.py
+        "b81cb3da68276d0827f38f1d3a99f83aa99ced859ae43d0a8f7f252ebc190a80"
+    ),
 }
 """A built-in task whose file was edited without changing its results keeps its released digest,
 which signed runs and receipts pin."""
@@ -449,7 +455,3 @@ def check_source_digest(actual: str, pinned: str, where: str) -> None:
             hint="get the task file that the members signed from one of them",
             code="task-digest-mismatch",
         )
-
-
-rehearse = dry_run  # released name
-seeded = derive_seed  # released name

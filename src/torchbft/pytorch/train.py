@@ -7,12 +7,17 @@ from pathlib import Path
 
 import torch
 
-from torchbft.primitives.features import parts
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.data import MapStyle, is_map_style
 from torchbft.pytorch.export.configuration import save_configuration, tokenizer_of
 from torchbft.pytorch.export.model_config import update_model_config
-from torchbft.pytorch.features.extension import LossMeasure, TaskMember, TrainerExtension, task_loss
+from torchbft.pytorch.extensions.base import (
+    TRAINER_PARTS,
+    LossMeasure,
+    TaskMember,
+    TrainerExtension,
+    task_loss,
+)
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.links.client import NodeClient
 from torchbft.pytorch.links.connect import check_member, connect, member_directory
@@ -26,6 +31,7 @@ from torchbft.pytorch.task import (
     evaluate,
     source_digest,
 )
+from torchbft.pytorch.unfinished import unfinished_error
 
 PEER_THREADS = 1
 """Default number of torch threads.
@@ -62,14 +68,14 @@ def train(
             evaluated, unless this is 0, which disables evaluation.
 
     Returns:
-        How the run ended, with the last agreed state. A run that halts raises no exception, so
-        check ``status``.
+        The end of the finished run, with the final state.
 
     Raises:
         ConfigError: The task's source or the dataset is not the one that the run file pins, or the
             run file, keys or port do not fit.
         StorageError: Another node uses the member's directory.
         HaltError: The node exited before it joined.
+        UnfinishedError: The run has ended for this member without finishing.
 
     Example:
         A run of one member, in an empty directory:
@@ -125,7 +131,10 @@ def train_with(
             state, and the model's config for ``torchbft export``.
 
     Returns:
-        How the run ended.
+        The end of the finished run.
+
+    Raises:
+        UnfinishedError: As for ``train``.
     """
     with ExitStack() as failed:
         failed.callback(link.leave)
@@ -133,12 +142,14 @@ def train_with(
         model = build_start_model(task, run, folder)
         if folder is not None:
             save_configuration(model, tokenizer_of(task), folder, run.format)
-        for extension in parts("trainer"):
-            extension.check_task(task, run)
-        extensions: list[TrainerExtension] = [create(run) for create in parts("trainer", run)]
+        for part in TRAINER_PARTS.parts():
+            part.check_task(task, run)
+        extensions: list[TrainerExtension] = [create(run) for create in TRAINER_PARTS.parts(run)]
         member = TaskMember(task, model, NodeClient(link), peer, folder, train_set, adversary)
         for extension in extensions:
             if (over := extension.prepare_task(member)) is not None:
+                if (error := unfinished_error(run, over)) is not None:
+                    raise error
                 return over
         optimizer = task.build_optimizer(model)
         step = hooked_step(TaskStep(task, model, optimizer, run, peer), adversary, model, optimizer)

@@ -1,9 +1,8 @@
-"""Labels, glyphs and number formats shared by the terminal view and the HTML report."""
+"""Labels and glyphs shared by the terminal view and the HTML report."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from dataclasses import dataclass
 
 from torchbft.primitives.evidence import ContributionOutcome as Outcome
@@ -102,51 +101,3 @@ def accusation_reason(accusation: Accusation) -> str:
 def without_countdown(notice: str) -> str:
     """Remove the time left from a notice about a wait, so that its repetitions are equal."""
     return re.sub(r", at most \d+ s more$", "", notice)
-
-
-def format_rounds(rounds: Iterable[int]) -> str:
-    """Format round numbers, collapsing consecutive ones into ranges.
-
-    Example:
-        >>> format_rounds([0, 1, 2, 5])
-        '0–2, 5'
-    """
-    ranges: list[list[int]] = []
-    for number in sorted(rounds):
-        if ranges and number == ranges[-1][1] + 1:
-            ranges[-1][1] = number
-        else:
-            ranges.append([number, number])
-    return ", ".join(str(first) if first == last else f"{first}–{last}" for first, last in ranges)
-
-
-def format_seconds(value: float | None) -> str:
-    """Format a duration with a suitable unit."""
-    if value is None:
-        return "not measured"
-    if value < 1e-3:
-        return f"{value * 1e6:.0f} µs"
-    if value < 1:
-        return f"{value * 1e3:.3g} ms"
-    if value < 120:
-        return f"{value:.3g} s"
-    return f"{int(value // 60)} min {int(value % 60):02d} s"
-
-
-def format_bytes(value: float) -> str:
-    """Format a byte count with a binary unit."""
-    for unit in ("B", "KiB", "MiB", "GiB", "TiB"):
-        if value < 1024 or unit == "TiB":
-            break
-        value /= 1024
-    return f"{value:.0f} {unit}" if unit == "B" or value >= 100 else f"{value:.3g} {unit}"
-
-
-def format_weight(share: float | None) -> str:
-    """Format a member's share of the aggregate, if it is known."""
-    return "" if share is None else f"{100 * share:.0f} %"
-
-
-def format_percent(fraction: float) -> str:
-    """Format a fraction between 0 and 1 as a percentage."""
-    return f"{100 * fraction:.1f} %"

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from torchbft.features.screening.view import screening_view
 from torchbft.node.telemetry.health import (
     Finding,
     Health,
@@ -18,7 +19,6 @@ from torchbft.node.telemetry.health import (
 from torchbft.primitives.shares import WINDOW
 from torchbft.primitives.telemetry import RoundEnded
 from torchbft.report.run_view import RunView, median
-from torchbft.report.screening import screening_view
 from torchbft.report.standings import standings_view
 from torchbft.verify.run_directory import unstarted_error
 

@@ -16,20 +16,22 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
 from torchbft._version import __version__
+from torchbft.features.audit.view import audit_view
+from torchbft.features.credit import view as accounts
+from torchbft.features.gossip.view import GossipView, gossip_view
+from torchbft.features.rollouts.view import rollout_charts
+from torchbft.features.screening.view import screening_view
+from torchbft.primitives import wording
 from torchbft.primitives.faults import FaultModel
-from torchbft.report import accounts, answers, formatting, summary
+from torchbft.report import answers, formatting, summary
 from torchbft.report.accusations import ledger_accusations, unverified_reports
-from torchbft.report.audits import audit_view
 from torchbft.report.chart import Series, line_chart, stacked_bars
 from torchbft.report.compression import compression_stats
 from torchbft.report.consensus_stats import consensus_stats
-from torchbft.report.gossip import GossipView, gossip_view
 from torchbft.report.health import health_of
 from torchbft.report.metrics import metric_charts, metrics_table
 from torchbft.report.rehearsal import load_rehearsal
-from torchbft.report.rollouts import rollout_charts
 from torchbft.report.run_view import OVERHEAD_PHASES, RoundCost, RunView, median
-from torchbft.report.screening import screening_view
 from torchbft.report.standings import standings_view
 from torchbft.verify.findings import Verdict
 
@@ -132,13 +134,13 @@ def _environment() -> Environment:
         "describe_sybil_cost": accounts.describe_sybil_cost,
         "accusation_label": formatting.accusation_label,
         "accusation_reason": formatting.accusation_reason,
-        "bytes": formatting.format_bytes,
+        "bytes": wording.format_bytes,
         "cell_style": formatting.cell_style,
         "describe_cell": formatting.describe_cell,
         "median": median,
-        "percent": formatting.format_percent,
-        "rounds": formatting.format_rounds,
-        "seconds": formatting.format_seconds,
+        "percent": wording.format_percent,
+        "rounds": wording.format_rounds,
+        "seconds": wording.format_seconds,
         "utc": lambda at: datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%d %H:%M UTC"),
     }
     for kind in ("css", "js"):

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from markupsafe import Markup
 
 from torchbft.primitives.site_metrics import RoundMetrics
+from torchbft.primitives.wording import format_weight
 from torchbft.report.chart import Series, line_chart
-from torchbft.report.formatting import format_weight
 from torchbft.report.run_view import RunView, plurality
 
 MAX_COLUMNS = 8

@@ -10,8 +10,8 @@ import msgspec
 from markupsafe import Markup
 
 from torchbft.primitives.nesting import decode_json
+from torchbft.primitives.wording import format_bytes, format_seconds
 from torchbft.report.chart import Series, line_chart
-from torchbft.report.formatting import format_bytes, format_seconds
 from torchbft.report.site_gains import SiteGains
 from torchbft.runfile.planner.summary import PlanSummary
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from torchbft.primitives.runspec import RunSpec
-from torchbft.report.formatting import format_bytes
+from torchbft.primitives.wording import format_bytes
 from torchbft.storage.checkpoints import CHECKPOINTS_KEPT
 from torchbft.storage.payloads import ROUNDS_NEEDED
 from torchbft.storage.retention import KeepPolicy
@@ -149,7 +149,7 @@ def forecast(
     if run.format.saves_optimizer_state and run.training.inner_state == "keep" and not run.audit:
         states += int(OPTIMIZER_FILES_T * trainable)
     if run.is_gossip:  # only the closing round is stored, and it is not compressed
-        from torchbft.protocols.gossip.topology import gossip_settings, topology_of
+        from torchbft.features.gossip.protocol.topology import gossip_settings, topology_of
 
         degree = held - 1  # a run that still expects members has no graph yet
         if members <= len(run.members):

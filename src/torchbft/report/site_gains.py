@@ -8,8 +8,8 @@ import msgspec
 from markupsafe import Markup
 
 from torchbft.primitives.metric_names import is_minimized
+from torchbft.primitives.wording import format_weight
 from torchbft.report.chart import dot_chart
-from torchbft.report.formatting import format_weight
 
 GAIN, TIE, LOSS = "gain", "tie", "loss"
 MODELS = ("alone", "together", "tuned")

@@ -9,13 +9,8 @@ from dataclasses import dataclass
 from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.faults import FaultModel, Threshold
-from torchbft.report.formatting import (
-    CellStyle,
-    cell_style,
-    format_bytes,
-    format_percent,
-    format_seconds,
-)
+from torchbft.primitives.wording import format_bytes, format_percent, format_seconds
+from torchbft.report.formatting import CellStyle, cell_style
 from torchbft.report.run_view import OVERHEAD_PHASES, UNSIGNED, VOID, Matrix, RoundCost, RunView
 from torchbft.tensors.aggregation import describe
 from torchbft.verify.findings import Verdict

@@ -17,12 +17,18 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from torchbft.primitives.estimates import format_estimate
+from torchbft.features.credit.view import describe_unpaid
+from torchbft.features.gossip.view import gossip_line
 from torchbft.primitives.evidence import ContributionOutcome, Fault
 from torchbft.primitives.printable import printable
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.telemetry import NOT_JOINED, RoundEnded
-from torchbft.report.accounts import describe_unpaid
+from torchbft.primitives.wording import (
+    format_estimate,
+    format_percent,
+    format_rounds,
+    format_seconds,
+)
 from torchbft.report.accusations import Accusation, ledger_accusations, unverified_reports
 from torchbft.report.chart import MAX_PLOTTED
 from torchbft.report.consensus_stats import consensus_stats
@@ -32,13 +38,9 @@ from torchbft.report.formatting import (
     accusation_label,
     accusation_reason,
     cell_style,
-    format_percent,
-    format_rounds,
-    format_seconds,
     legend,
     without_countdown,
 )
-from torchbft.report.gossip import gossip_line
 from torchbft.report.health import health_of
 from torchbft.report.metrics import metrics_table
 from torchbft.report.run_view import VOID, Matrix, RunFollower, RunView, median

@@ -65,16 +65,3 @@ def _was_present(name: str, ended: RoundEnded) -> bool:
         return True
     trains = name in ended.accepted or any(one.peer == name for one in ended.refusals)
     return name in ended.members and not trains and bool(ended.weights)
-
-
-def format_count(value: float) -> str:
-    """Format a count or a rate in a few characters.
-
-    Example:
-        >>> [format_count(value) for value in (0.254, 12_345, 999_999_999)]
-        ['0.254', '12,345', '1 B']
-    """
-    for size, unit in ((1e12, "T"), (1e9, "B"), (1e6, "M")):
-        if value >= 0.9995 * size:
-            return f"{value / size:.3g} {unit}"
-    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"

@@ -20,7 +20,7 @@ from torchbft.primitives.runspec import (
     RunSpec,
 )
 from torchbft.primitives.toml import convert, decode_toml
-from torchbft.protocols.round.ledger.membership import legacy
+from torchbft.protocols.round.ledger.membership import earlier
 from torchbft.protocols.round.ledger.membership.succession import next_members
 from torchbft.protocols.round.ledger.rules import Right, lacking
 from torchbft.protocols.round.ledger.state import LedgerState
@@ -37,7 +37,7 @@ def final_members(
     Guests are left out, or they would become permanent. So is anyone who would skip a probation.
     """
     follows_votes = formats.of(version).changes_members_together
-    roster = next_members(state).roster if follows_votes else legacy.final_roster(state)
+    roster = next_members(state).roster if follows_votes else earlier.final_roster(state)
     founders = {member.name: member for member in parent.members}
     guests = {guest.name for guest in roster.guests.seated}
     if not parent.format.changes_members_together:

@@ -38,7 +38,6 @@ class RunSettings:
         codec: ``"auto"`` is ``compact``, or ``float32`` where the exact values matter.
         kind: The consensus engine.
         screening: Add a ``[screening]`` table with its defaults. None adds it too.
-        excuse_dilution: Set that key of the table, as private data always does.
         credit: Add a ``[credit]`` table with its defaults.
         stake: Add ``[credit]`` and ``[stake]``.
         public: Also admit anyone, on a grant if it has no stake.
@@ -60,7 +59,6 @@ class RunSettings:
     kind: EngineName = "embedded"
     audit: Audit | UnsetType = UNSET
     screening: bool | None = None
-    excuse_dilution: bool = False
     credit: bool = False
     stake: bool = False
     public: bool = False
@@ -130,8 +128,7 @@ class RunSettings:
     def _screening(self, *, is_private: bool) -> Screening | UnsetType:
         if self.screening is False:
             return UNSET
-        excuses_dilution = self.excuse_dilution or is_private
-        return Screening(trial_share=TRIAL_SHARE, excuse_dilution=excuses_dilution or UNSET)
+        return Screening(trial_share=TRIAL_SHARE, excuse_dilution=is_private or UNSET)
 
     @property
     def _timing(self) -> runspec.Timing:

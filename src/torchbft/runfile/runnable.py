@@ -16,7 +16,7 @@ from torchbft.primitives import wire
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.diversity import DEFAULT_RULES, PRIVATE_RULE
 from torchbft.primitives.errors import ConfigError, PreconditionError
-from torchbft.primitives.features import check_conflicts
+from torchbft.primitives.features import check_conflicts, features
 from torchbft.primitives.formats import Format
 from torchbft.primitives.incentives import Stake
 from torchbft.primitives.printable import shell_path
@@ -55,10 +55,9 @@ def check_runnable(run: RunSpec) -> None:
     _check_pins(run)
     _check_addresses(run)
     _check_pipeline(run)
-    if run.is_gossip:
-        from torchbft.protocols.gossip.topology import topology_of  # networkx is slow to import
-
-        topology_of(run)
+    for feature in features():
+        if feature.is_enabled(run):
+            feature.check_start(run)
     faults = run.contributor_faults
     if run.m_min > faults.quorum:
         raise ConfigError(

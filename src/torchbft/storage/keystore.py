@@ -1,6 +1,6 @@
 """A member's own entry, voting keys and membership proposals in its peer directory.
 
-Each proposal is a file that ``torchbft vote`` creates or deletes. The node reads them when it
+Each proposal is a file that ``torchbft members`` creates or deletes. The node reads them when it
 starts and whenever it receives the admin signal (``torchbft.node.admin``).
 """
 

@@ -15,7 +15,7 @@ import msgspec
 
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.ids import Round
-from torchbft.primitives.metric_names import find_metric, is_minimized
+from torchbft.primitives.metric_names import Mode, find_metric, known_mode
 from torchbft.primitives.runspec import DEFAULT_PAYLOAD_BUDGET, RunSpec
 from torchbft.primitives.site_metrics import MAX_NAME_CHARS, RoundMetrics
 from torchbft.primitives.toml import convert, decode_toml, dump_toml, read_text
@@ -26,15 +26,14 @@ from torchbft.storage.metrics_file import MetricsReader
 POLICY_FILE = "keep.toml"
 MAX_POLICY_BYTES = 1024 * 1024
 
-Mode = Literal["auto", "min", "max"]
-
 
 class KeepPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """A member's ``keep.toml``. Rounds have the ledger's numbers.
 
     Attributes:
         best: The metric by which the best round is kept. Empty keeps none.
-        mode: Whether its lowest or highest value is best. ``auto`` goes by its name or its trend.
+        mode: Whether its lowest or highest value is best. ``auto`` goes by its name, and keeps
+            both if that leaves a doubt.
         every: Keep each round that completes a multiple of this many, unless it is 0.
         budget_bytes: The limit on all of these checkpoints together. 0 means the run's disk budget.
         rounds: Further rounds to keep.
@@ -87,7 +86,6 @@ class Ranking:
 
     Attributes:
         summarized: The rounds whose value is a summary across sites, and not this member's own.
-        guess: If the metric's direction is not known, a warning that says how it was guessed.
         caveats: For each round, what its summary lacks.
     """
 
@@ -95,7 +93,6 @@ class Ranking:
     is_minimized: bool
     summarized: frozenset[int]
     values: dict[int, float]
-    guess: str = ""
     caveats: Mapping[int, str] = field(default_factory=dict)
 
     def describe(self, number: int) -> str:
@@ -104,26 +101,6 @@ class Ranking:
         source = "across sites" if number in self.summarized else "at this site"
         text = f"{self.metric} {self.values[number]:.6g} {source}, where the {extreme} is best"
         return "; ".join(filter(None, (text, self.caveats.get(number))))
-
-
-def unknown_direction(metric: str) -> str:
-    """Return the warning for a metric whose name does not say which values are better."""
-    return (
-        f"the name {metric!r} does not say whether lower or higher is better, so its trend decides;"
-        f" to choose, write min:{metric} or max:{metric}, or pass a mode to keep_best"
-    )
-
-
-def _falls_with_the_loss(values: Mapping[int, float], losses: Mapping[int, float]) -> bool:
-    """Return whether a metric mostly moves as the loss does. Without one, later is taken as better.
-
-    Each round is compared with the first, where a run has the most left to gain.
-    """
-    if len(values.keys() & losses.keys()) < 2:
-        losses = {number: -number for number in values}
-    first, *later = sorted(values.keys() & losses.keys())
-    products = ((values[x] - values[first]) * (losses[x] - losses[first]) for x in later)
-    return sum((product > 0) - (product < 0) for product in products) > 0
 
 
 def _never_defined(rounds: Mapping[int, RoundMetrics]) -> dict[str, set[str]]:
@@ -138,7 +115,9 @@ def _never_defined(rounds: Mapping[int, RoundMetrics]) -> dict[str, set[str]]:
     return found
 
 
-def rank_rounds(rounds: Mapping[int, RoundMetrics], site: str, metric: str, mode: Mode) -> Ranking:
+def rank_rounds(
+    rounds: Mapping[int, RoundMetrics], site: str, metric: str, mode: Literal["min", "max"]
+) -> Ranking:
     """Rank the rounds by their summaries, and those without one by the values of ``site``.
 
     If an honest site does not report, Byzantine ones decide which rounds get a summary. So a round
@@ -154,12 +133,7 @@ def rank_rounds(rounds: Mapping[int, RoundMetrics], site: str, metric: str, mode
     own_tables = {number: record.sites.get(site, {}) for number, record in rounds.items()}
     summaries = pick(shared_tables, metric)
     own = pick(own_tables, metric)
-    guess = ""
-    wants_least = is_minimized(metric, mode)
-    if wants_least is None:
-        guess = unknown_direction(metric)
-        losses = pick(shared_tables if summaries else own_tables, "loss")
-        wants_least = bool(summaries or own) and _falls_with_the_loss(summaries or own, losses)
+    wants_least = mode == "min"
     sign = 1 if wants_least else -1
 
     def best_first(values: Mapping[int, float]) -> dict[int, float]:
@@ -177,7 +151,7 @@ def rank_rounds(rounds: Mapping[int, RoundMetrics], site: str, metric: str, mode
     # A false summary of any round can decide which one is best.
     if weak := [number for number, name in names.items() if not rounds[number].is_protected(name)]:
         caveats = dict.fromkeys(caveats, caveats[weak[0]])
-    return Ranking(metric, wants_least, frozenset(summaries), values, guess, caveats)
+    return Ranking(metric, wants_least, frozenset(summaries), values, caveats)
 
 
 class Retention:
@@ -214,8 +188,8 @@ class Retention:
 
     def _best(self, policy: KeepPolicy, rounds: Mapping[int, RoundMetrics]) -> list[int]:
         """Return the best round. If the direction is unknown, both extremes may turn out to be."""
-        is_known = is_minimized(policy.best, policy.mode) is not None
-        modes: tuple[Mode, ...] = (policy.mode,) if is_known else ("min", "max")
+        known = known_mode(policy.best, policy.mode)
+        modes: tuple[Literal["min", "max"], ...] = ("min", "max") if known == "auto" else (known,)
         rankings = (rank_rounds(rounds, self._folder.name, policy.best, mode) for mode in modes)
         return [next(iter(ranking.values)) for ranking in rankings if ranking.values]
 

@@ -47,19 +47,21 @@ from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.exact import refuse_flushed_subnormals, spans, sum_in_order
 from torchbft.tensors.files.state_file import RULE, StateHeader
-from torchbft.tensors.files.tensor_file import STREAMED_VALUES as STREAMED_VALUES
 from torchbft.tensors.files.tensor_file import evict_tensor
 from torchbft.tensors.layout import StateLayout, TensorSpec
 from torchbft.tensors.matrix.columns import Columns
 from torchbft.tensors.matrix.update_rows import buffer_rows
-from torchbft.tensors.outer import STEP_VALUES as STEP_VALUES
 from torchbft.tensors.outer import OuterOptimizer
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.step.exclusion import unread_authors
 from torchbft.tensors.step.outer_step import OuterStep
 from torchbft.tensors.step.parameter_step import RoundUpdates
-from torchbft.tensors.step.round_aggregate import Advanced as Advanced
-from torchbft.tensors.step.round_aggregate import AggregateCodec, RoundAggregate, moving_buffers
+from torchbft.tensors.step.round_aggregate import (
+    Advanced,
+    AggregateCodec,
+    RoundAggregate,
+    moving_buffers,
+)
 from torchbft.tensors.step.spectral_norm import fit_singular_vectors_, singular_vector_names
 from torchbft.tensors.step.state_stream import (
     MOMENTUM,

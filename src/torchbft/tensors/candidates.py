@@ -7,18 +7,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from torchbft.primitives.ids import PeerId
-from torchbft.tensors.advance import (
-    Advanced,
-    LedgerFields,
-    aggregate_round,
-    read_round,
-    step_stream,
-)
+from torchbft.tensors.advance import LedgerFields, aggregate_round, read_round, step_stream
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.step.parameter_step import RoundUpdates
+from torchbft.tensors.step.round_aggregate import Advanced
 
 MAX_BYTES_IN_MEMORY = 256 << 20
 

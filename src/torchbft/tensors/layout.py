@@ -312,15 +312,6 @@ class StateLayout:
         both_2V = torch.tensor([mean_V, variance_V], dtype=torch.int64, device="cpu")
         return both_2V[0], both_2V[1]
 
-    @cached_property
-    def integer_limits(self) -> tuple[Tensor, Tensor]:
-        """The minimum and the maximum that each integer buffer value can hold, as int64 (I,)."""
-        low_I = torch.zeros(self.int_buffer_count, dtype=torch.int64, device="cpu")
-        high_I = torch.ones(self.int_buffer_count, dtype=torch.int64, device="cpu")
-        for spec, place in self.group("int_buffer"):
-            low_I[place], high_I[place] = spec.integer_range
-        return low_I, high_I
-
     def digest(self) -> bytes:
         """Return the layout's 32-byte digest, which ignores which tensors are stored."""
         return self._digest

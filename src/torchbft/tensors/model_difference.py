@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.printable import printable
+from torchbft.primitives.wording import first_few
 from torchbft.tensors.layout import NAMED_TENSORS, StateLayout, TensorSpec, shape_differences
 from torchbft.tensors.step.spectral_norm import singular_vector_names
 
@@ -101,8 +102,7 @@ def model_differences(
 
 
 def _listed(names: Sequence[str]) -> str:
-    text = ", ".join(name[:80] for name in names[:NAMED_TENSORS])
-    return f"{text} and {len(names) - NAMED_TENSORS} more" if names[NAMED_TENSORS:] else text
+    return first_few((name[:80] for name in names), NAMED_TENSORS)
 
 
 def _keep_hint(names: Sequence[str]) -> str:

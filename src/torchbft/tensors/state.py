@@ -31,6 +31,7 @@ from torchbft.primitives.digests import blake3_digest, merkle_root
 from torchbft.primitives.errors import INPUT_ERRORS, DecodeError, MisuseError, StorageError
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES, map_file
 from torchbft.primitives.filesync import sync_file
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.files import state_file
 from torchbft.tensors.files.state_file import (
@@ -137,7 +138,7 @@ class AgreedState:
         rule: Rule | None = None,
         membership_digest: bytes = NO_DIGEST,
         credit_digest: bytes = NO_DIGEST,
-        version: int = 1,
+        version: int = LATEST_VERSION,
         directory: Path | None = None,
         local: tuple[str, ...] = (),
     ) -> AgreedState:
@@ -148,7 +149,8 @@ class AgreedState:
             rule: The aggregation rule, whose initial state is included.
             membership_digest: The ledger's digest of the initial membership.
             credit_digest: The ledger's digest of the initial credit.
-            version: The format version. From 2 on, parameters that need no gradient are omitted.
+            version: The format version, by default the latest. The root depends on it, so pass
+                ``run.version`` for a run. From 2 on, parameters that need no gradient are omitted.
             directory: Where such a state keeps its snapshot of the model, in an anonymous
                 file. Defaults to the temporary directory.
             local: Patterns of the tensors that the state leaves out.

@@ -132,6 +132,3 @@ def _shape_error(update: Update, layout: StateLayout) -> str | None:
     if any(values.dtype != dtype for values, dtype, _ in expected):
         return WRONG_DTYPE
     return None
-
-
-check = update_error  # released name

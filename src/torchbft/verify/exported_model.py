@@ -18,7 +18,8 @@ from torchbft.primitives.errors import (
 )
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.nesting import decode_json
-from torchbft.pytorch.export.model_config import PLAIN, ModelConfig
+from torchbft.pytorch.export.model_config import PLAIN
+from torchbft.pytorch.export.saved_form import ModelConfig
 from torchbft.storage.fsync import replace_file
 from torchbft.tensors.files import tensor_file
 from torchbft.tensors.files.tensor_file import TensorEntry

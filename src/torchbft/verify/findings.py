@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING
 
 from torchbft.primitives.faults import Threshold
 from torchbft.primitives.telemetry import AuditSummary, MemberStanding
+from torchbft.primitives.wording import format_rounds
 
 if TYPE_CHECKING:  # the types of the fields that ``Verdict`` has for the built-in features
+    from torchbft.features.credit.ledger.records import Settlement
+    from torchbft.features.rollouts.verifier.summary import VerifiedRollouts
     from torchbft.primitives.account_rows import AccountsSummary
-    from torchbft.protocols.round.features.credit.records import Settlement
-    from torchbft.verify.features.rollout_summary import VerifiedRollouts
 
 FORK = "fork"
 """A value of ``Problem.code``."""
@@ -29,8 +30,9 @@ class Problem:
     Attributes:
         where: The file, with the record and byte if known, or the block or round.
         what: What is wrong.
-        code: ``"fork"`` if two blocks at one height both have a certificate, and
-            ``"not-started"`` for a continued run without any. Otherwise None.
+        code: ``"fork"`` if two blocks at one height both have a certificate,
+            ``"not-started"`` for a continued run without any, and ``"no-final-model"`` for a
+            finished run without its model. Otherwise None.
     """
 
     where: str
@@ -233,8 +235,8 @@ class Verdict:
             so compare it with the id that you got from its members.
         pruned: The rounds of ``not_replayed`` whose payloads were deleted under the run's disk
             budget. The quorum's signatures on their roots cover them.
-        model: The newest checkpoint that passed, or None if there is none. ``ok`` alone says
-            nothing about a model, because the ledger verifies without checkpoints.
+        model: The newest checkpoint that passed, or None if there is none. A finished run is
+            only ``ok`` if its last model is stored, or was rebuilt from the stored updates.
         faults: The proven faults and the omissions in the verified blocks.
         finished: Whether the verified blocks reach the end of the run.
         audits: The audits on the ledger, or None if the run has none.
@@ -245,6 +247,7 @@ class Verdict:
         weaknesses: The guarantees that the run lacks because its run file has an older version.
         summaries: What each optional feature reports, by name. That includes the four above.
         standings: Whether each member counts after the last verified block, and why not.
+        halted: The blocks end with so many void rounds that the members have halted.
     """
 
     checked: dict[str, int]
@@ -266,6 +269,7 @@ class Verdict:
     weaknesses: tuple[str, ...] = ()
     summaries: dict[str, object] = field(default_factory=dict)
     standings: dict[str, MemberStanding] = field(default_factory=dict)
+    halted: bool = False
 
     @property
     def ok(self) -> bool:
@@ -326,14 +330,7 @@ class Verdict:
 
 def _format_rounds(numbers: Sequence[int]) -> str:
     """Format ascending round numbers, collapsing consecutive ones: ``rounds 0 to 2, 5``."""
-    spans: list[list[int]] = []
-    for number in numbers:
-        if spans and number == spans[-1][-1] + 1:
-            spans[-1][1:] = [number]
-        else:
-            spans.append([number])
-    text = ", ".join(" to ".join(map(str, span)) for span in spans)
-    return f"round{'s' if len(numbers) > 1 else ''} {text}"
+    return f"{'rounds' if len(numbers) > 1 else 'round'} {format_rounds(numbers, ' to ')}"
 
 
 @dataclass(slots=True)

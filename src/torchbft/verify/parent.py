@@ -8,7 +8,7 @@ from pathlib import Path
 
 from torchbft.primitives.errors import ConfigError, TorchbftError
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.pytorch.pinning.weights import pin_parent_state
+from torchbft.pytorch.weights_pin import pin_parent_state
 from torchbft.runfile.continuation import final_members, roster_error
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.findings import Findings

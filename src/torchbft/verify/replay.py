@@ -13,11 +13,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import ClassVar, Protocol
 
-from torchbft.node.model_store import START, ledger_fields
+from torchbft.node.model_store import ledger_fields
 from torchbft.primitives.abci import FinalizeResult, Misbehaviour
 from torchbft.primitives.errors import DecodeError, TorchbftError
 from torchbft.primitives.evidence import ContributionOutcome, Evidence, Fault
-from torchbft.primitives.features import parts
 from torchbft.primitives.ids import Height, PeerId, Round
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.pbft.certificates import (
@@ -59,12 +58,14 @@ from torchbft.protocols.round.ledger.validation import check_equivocation
 from torchbft.protocols.round.roles.accusations import fault_reports
 from torchbft.protocols.round.roles.interface import ReportFault
 from torchbft.storage.checkpoints import checkpoint_name
-from torchbft.tensors.advance import Advanced, LedgerFields, advance
+from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.compression.reader import PayloadReader
+from torchbft.tensors.files.state_file import START_FILE
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
-from torchbft.verify.feature_log import FeatureLog
+from torchbft.tensors.step.round_aggregate import Advanced
+from torchbft.verify.feature_log import VERIFIER_PARTS, FeatureLog
 from torchbft.verify.findings import (
     FORK,
     CheckedModel,
@@ -290,7 +291,9 @@ class ModelReplay:
             except TorchbftError as error:
                 self.findings.problem(str(path), error.what)
         if not starts:
-            self.findings.problem(START, "no peer kept the start state, so nothing can be replayed")
+            self.findings.problem(
+                START_FILE, "no peer kept the start state, so nothing can be replayed"
+            )
         if not roots:
             return
         named = self.run.task.start_root
@@ -539,7 +542,7 @@ class LedgerReplay:
 
     def __post_init__(self) -> None:
         self.application, self.findings.rounds = create_application(self.run), self.rounds
-        self.features = [create(self.findings) for create in parts("verifier", self.run)]
+        self.features = [create(self.findings) for create in VERIFIER_PARTS.parts(self.run)]
 
     def voting_keys(self, name: str) -> tuple[bytes, ...]:
         """Return every public voting key that a member has had up to the last replayed block."""
@@ -715,7 +718,7 @@ def load_chain(run: RunSpec, folders: Sequence[Path], findings: Findings) -> Mer
     """Read, check and merge the block logs of these peer directories."""
     chain: MergedChain
     if run.ledger.kind == "cometbft":
-        from torchbft.verify.cometbft import CometChain  # other runs load nothing of CometBFT
+        from torchbft.cometbft.verifier import CometChain  # other runs load nothing of CometBFT
 
         chain = CometChain(run, findings)
     else:

@@ -34,7 +34,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from torchbft.node.model_store import START
 from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import Round
@@ -42,9 +41,12 @@ from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.protocols.peer import create_application
 from torchbft.protocols.round.ledger.standing import standings
 from torchbft.protocols.round.ledger.state import RoundPhase
+from torchbft.protocols.round.roles.machine import MAX_VOID_STREAK
 from torchbft.runfile.weaknesses import known_weaknesses
 from torchbft.storage.checkpoints import checkpoint_name
+from torchbft.tensors.files.state_file import START_FILE
 from torchbft.tensors.pipeline import UpdatePipeline
+from torchbft.verify.feature_log import VERIFIER_PARTS
 from torchbft.verify.findings import (
     CheckedModel,
     Findings,
@@ -54,10 +56,8 @@ from torchbft.verify.findings import (
     Verdict,
     VerifiedRound,
 )
-from torchbft.verify.gossip import UNCHECKED, check_gossip, describe_unclosed
 from torchbft.verify.logs import check_payloads, check_statements, check_votes
-from torchbft.verify.replay import LedgerReplay, MergedChain, ModelReplay, PbftChain
-from torchbft.verify.replay import load_chain as load_chain
+from torchbft.verify.replay import LedgerReplay, MergedChain, ModelReplay, PbftChain, load_chain
 from torchbft.verify.run_directory import check_files, member_directories, unstarted_error
 
 __all__ = [
@@ -121,6 +121,18 @@ def _checked_chain(run: RunSpec, folders: list[Path], findings: Findings) -> Mer
     return chain
 
 
+def _check_final_model(replay: LedgerReplay, models: ModelReplay, run_dir: Path) -> None:
+    """Report a finished run whose model is neither stored nor follows from the stored updates."""
+    last = max((number for number, ended in replay.rounds.items() if ended.root), default=None)
+    if last is not None and models.state is None:
+        what = (
+            f"no valid checkpoint has the final model, of round {last}, and the stored updates do"
+            " not rebuild it; copy a member's checkpoints, or check only the ledger with"
+            " torchbft verify --ledger-only"
+        )
+        models.findings.problem(str(run_dir / "peers"), what, code="no-final-model")
+
+
 def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
     findings = Findings()
 
@@ -146,15 +158,15 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
     # List the checkpoints before reading the logs, because a running node adds to both.
     saved = {path for folder in holders for path in folder.glob("checkpoints/*.safetensors")}
     chain = _checked_chain(run, folders, findings)
-    is_unclosed = run.is_gossip and not chain.places
+    progress = ""
     if not chain.places:
-        what = describe_unclosed(run, folders) if is_unclosed else "no log holds a finalized block"
-        findings.problem(str(run_dir / "peers"), what)
+        progress = "".join(x.describe_no_blocks(run, folders) for x in VERIFIER_PARTS.parts(run))
+        findings.problem(str(run_dir / "peers"), progress or "no log holds a finalized block")
     payloads: dict[bytes, Path] = {}
     for folder in holders:
         payloads |= check_payloads(folder / "payloads", findings, run.transport.max_payload_bytes)
     models = ModelReplay(run, pipeline, payloads, holders, findings, unchecked=saved)
-    if with_models and not is_unclosed:
+    if with_models and not progress:
         models.load_start([path for folder in folders for path in _start_states(folder)])
     replay = LedgerReplay(run, models, findings)
     replay.replay(chain)
@@ -167,8 +179,11 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
         LedgerFault(name, str(Fault.DOUBLE_VOTE), None, True, "signed a conflicting block")
         for name in sorted(chain.convicted - replay.convicted)
     ]
-    gossip_faults = check_gossip(run, folders, findings) if run.is_gossip else []
+    off_ledger = [x for log in replay.features for x in log.compare_directories(run, folders)]
     state = replay.application.state
+    is_finished = state.phase == RoundPhase.FINISHED
+    if with_models and is_finished:
+        _check_final_model(replay, models, run_dir)
     summaries: dict[str, Any] = {
         key: summary for log in replay.features for key, summary in log.summaries(state).items()
     }
@@ -190,13 +205,14 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
             *replay.faults,
             *(fault for log in replay.features for fault in log.faults(state)),
             *unbanned,
-            *gossip_faults,
+            *off_ledger,
         ),
-        finished=state.phase == RoundPhase.FINISHED,
+        finished=is_finished,
+        halted=not is_finished and state.void_streak >= MAX_VOID_STREAK,
         audits=summaries.get("audits"),
         accounts=summaries.get("accounts"),
         settlements=summaries.get("settlements", ()),
-        unchecked=UNCHECKED if run.is_gossip and not is_unclosed else "",
+        unchecked="" if progress else "".join(log.unchecked for log in replay.features),
         rollouts=summaries.get("rollouts"),
         summaries=summaries,
         standings=standings(state),
@@ -206,5 +222,5 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
 
 def _start_states(folder: Path) -> list[Path]:
     """Return a peer's files of the state before round 0. A rollback can have saved a second one."""
-    paths = (folder / START, folder / "checkpoints" / checkpoint_name(Round(0)))
+    paths = (folder / START_FILE, folder / "checkpoints" / checkpoint_name(Round(0)))
     return [path for path in paths if path.exists()]

@@ -5,15 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from torchbft.primitives.errors import StorageError
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.protocols.round.ledger.state import RoundPhase
-from torchbft.storage.checkpoints import REPLAY_DIRECTORY
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.run_directory import (
     check_files,
     check_holds_run,
-    own_directory,
 )
 from torchbft.verify.signed_ledger import SignedLedger
 
@@ -41,7 +37,7 @@ class SignedCheckpoint:
 
 
 def signed_checkpoint(run_dir: Path, name: str = "") -> SignedCheckpoint:
-    """Return the newest checkpoint that has the root which a quorum signed for its round.
+    """Return the model of the last round whose root a quorum signed.
 
     Args:
         run_dir: The directory with ``run.toml`` and ``peers/``.
@@ -49,7 +45,7 @@ def signed_checkpoint(run_dir: Path, name: str = "") -> SignedCheckpoint:
 
     Raises:
         ConfigError: There is no such run or member, or no round has been signed yet.
-        StorageError: The logs are damaged, or no checkpoint has a signed root.
+        StorageError: The logs are damaged, or the files do not have that model.
     """
     return checkpoint_of(read_ledger(run_dir, name))
 
@@ -62,30 +58,12 @@ def read_ledger(run_dir: Path, name: str = "") -> SignedLedger:
 
 
 def checkpoint_of(ledger: SignedLedger, number: int | None = None) -> SignedCheckpoint:
-    """Return the model after a round, or else the newest that a restart would have.
+    """Return the model after a round, by default the last signed one, and never another.
 
     Raises:
         ConfigError: No root was signed for that round.
         StorageError: The files do not have the model.
     """
-    folder, state = _newest(ledger) if number is None else ledger.model_after(number)
-    is_final = ledger.state.phase == RoundPhase.FINISHED and state.round - 1 == max(ledger.rounds)
+    folder, state = ledger.model_after(max(ledger.rounds) if number is None else number)
+    is_final = ledger.is_finished and state.round - 1 == max(ledger.rounds)
     return SignedCheckpoint(ledger.run, state, folder, is_final, tuple(ledger.skipped))
-
-
-def _newest(ledger: SignedLedger) -> tuple[Path, AgreedState]:
-    for number in reversed(ledger.rounds):
-        for found in ledger.stored_after(number):
-            return found
-        if number == max(ledger.rounds):
-            recorded = (x / REPLAY_DIRECTORY / str(number) for x in ledger.holders)
-            if any(map(Path.exists, recorded)) and (replayed := ledger.replay_to(number)):
-                return replayed
-            ledger.skipped.append(f"the newest signed round, {number}, has no valid checkpoint")
-    first, *others = ledger.holders
-    raise StorageError(
-        f"no checkpoint has a root that a quorum signed ({ledger.skipped[0]})",
-        where=str(own_directory(first).parent if others else first),
-        hint="copy another member's directory (without its keys) into peers/, and omit --name",
-        code="no-signed-checkpoint",
-    )

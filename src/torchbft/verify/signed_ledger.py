@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from torchbft.primitives.errors import ConfigError, StorageError, TorchbftError
-from torchbft.primitives.features import parts
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.ids import Height, Round
 from torchbft.primitives.printable import shell_path
@@ -21,14 +20,14 @@ from torchbft.protocols.peer import create_application
 from torchbft.protocols.round.ledger.events import RootSigned, RoundDecided
 from torchbft.protocols.round.ledger.jury import jury_of
 from torchbft.protocols.round.ledger.rules import aggregated_updates
-from torchbft.protocols.round.ledger.state import Jury, PayloadRef, RoundState
+from torchbft.protocols.round.ledger.state import Jury, PayloadRef, RoundPhase, RoundState
 from torchbft.storage.checkpoints import REPLAY_DIRECTORY, checkpoint_name
 from torchbft.storage.payloads import stored_files
 from torchbft.tensors.advance import step_stream
 from torchbft.tensors.files.state_file import START_FILE
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
-from torchbft.verify.feature_log import FeatureLog
+from torchbft.verify.feature_log import VERIFIER_PARTS, FeatureLog
 from torchbft.verify.findings import Findings
 from torchbft.verify.replay import ModelReplay, fields_after, load_chain
 from torchbft.verify.run_directory import (
@@ -86,7 +85,7 @@ class SignedLedger:
             )
         self.rounds: dict[int, SignedRound] = {}
         self.skipped: list[str] = []
-        self._logs: list[FeatureLog] = [create(Findings()) for create in parts("verifier", run)]
+        self._logs: list[FeatureLog] = [create(Findings()) for create in VERIFIER_PARTS.parts(run)]
         is_intact, height = self._read()
         if self.rounds:
             return
@@ -107,6 +106,11 @@ class SignedLedger:
             hint=hint,
             code="no-signed-round",
         )
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the blocks reach the end of the run."""
+        return self.state.phase == RoundPhase.FINISHED
 
     def model_warnings(self, number: int) -> list[str]:
         """Return the features' warnings about the model after a round."""
@@ -175,8 +179,9 @@ class SignedLedger:
             return found
         kept = ", ".join(map(str, self.stored_rounds()[-20:])) or "none"
         file = self.holders[0] / "checkpoints" / checkpoint_name(Round(number + 1))
+        damage = f" ({self.skipped[0]})" if self.skipped else ""
         raise StorageError(
-            f"the model after round {number} was not kept, nor all updates that lead to it",
+            f"the model after round {number} was not kept, nor all updates that lead to it{damage}",
             hint=f"choose a kept round ({kept}). Other members usually keep the same ones; if"
             f" torchbft keep lists round {number} at one of them, copy its {file.name} to"
             f" {file.parent}. A run created with --archive can go back to any round",

@@ -26,15 +26,15 @@ from msgspec.structs import replace
 from chain_runs import local_chain
 from stored_runs import MEMBERS, replay_ledger, summarize
 from torchbft import save_weights
-from torchbft.chain.contract import Contract
-from torchbft.chain.encoding import Deployment
 from torchbft.cli.main import main
+from torchbft.features.chain.contract.client import Contract
+from torchbft.features.chain.contract.encoding import Deployment
+from torchbft.features.screening.simulator import SimulatedJudges
 from torchbft.primitives.runspec import LATEST_VERSION, dump_run, load_run
 from torchbft.primitives.screening import Screening
 from torchbft.report.run_view import load_run_view
 from torchbft.runfile.planner.codecs import FIFTHS, TWO_BITS
 from torchbft.sim.round.feature_fuzz import FeatureFuzzer, fuzzable
-from torchbft.sim.round.features.screening import SimulatedJudges
 from torchbft.sim.round.harness import RoundHarness, simulated_run
 from torchbft.storage.wal import AppendLog
 
@@ -210,7 +210,7 @@ def relayed():
 def planned():
     """The planner's codec and overlap, for diverse data with drawn trials and an exclusion."""
     job = "--steps 48 --parameters 124M --step-time 0.3 --link 1000"
-    found(24422, f"--private --preset diverse {job} --codec {TWO_BITS.name} --overlap", rounds=12)
+    found(24422, f"--private {job} --codec {TWO_BITS.name} --overlap", rounds=12)
     amend(screening={"trial_share": 1.0, "excluded": {"m2": 2}}, timing={"size_factor": 3.0})
     with running("member.py pretrainer") as processes:
         wait_until(has_ended(6), processes)

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
+from torchbft.cometbft.protocol.checks import Genesis
+from torchbft.cometbft.protocol.messages import ChainRecord
 from torchbft.cometbft.rpc.responses import parse_commit, parse_record, parse_validators
-from torchbft.protocols.cometbft.checks import Genesis
-from torchbft.protocols.cometbft.messages import ChainRecord
 
 sys.path.insert(0, str(Path(__file__).parent))  # for ``kvstore_chain``
 

@@ -4,10 +4,10 @@ from typing import Any
 
 import msgspec
 
+from torchbft.cometbft.protocol.checks import Genesis
+from torchbft.cometbft.protocol.hashes import consensus_hash
+from torchbft.cometbft.protocol.messages import CometValidator
 from torchbft.cometbft.rpc.responses import parse_time
-from torchbft.protocols.cometbft.checks import Genesis
-from torchbft.protocols.cometbft.hashes import consensus_hash
-from torchbft.protocols.cometbft.messages import CometValidator
 
 
 def genesis_of(recorded: dict[str, Any]) -> Genesis:

@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from torchbft.primitives.abci import TxResult
-from torchbft.protocols.cometbft.hashes import (
+from torchbft.cometbft.protocol.hashes import (
     commit_hash,
     consensus_hash,
     data_hash,
@@ -19,7 +18,7 @@ from torchbft.protocols.cometbft.hashes import (
     sign_bytes,
     validators_hash,
 )
-from torchbft.protocols.cometbft.messages import (
+from torchbft.cometbft.protocol.messages import (
     NO_TIME,
     BlockId,
     ChainRecord,
@@ -27,7 +26,8 @@ from torchbft.protocols.cometbft.messages import (
     CommitSig,
     Timestamp,
 )
-from torchbft.protocols.cometbft.varint import encode_varint
+from torchbft.cometbft.protocol.varint import encode_varint
+from torchbft.primitives.abci import TxResult
 
 NO_TIME_BYTES = bytes.fromhex("2a0b088092b8c398feffffff01")
 PLACE = bytes.fromhex("110100000000000000 190100000000000000")

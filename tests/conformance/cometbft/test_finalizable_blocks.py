@@ -9,18 +9,13 @@ import pytest
 
 from checks import raises
 from cometbft_chain import ChainBuilder
-from torchbft.cometbft.rpc.responses import parse_record
-from torchbft.primitives.errors import DecodeError
-from torchbft.primitives.ids import PeerId
-from torchbft.primitives.keys import SigningKey
-from torchbft.primitives.wire import MAX_ITEM_BYTES, encode
-from torchbft.protocols.cometbft.checks import Genesis, first_block_error, link_error, record_error
-from torchbft.protocols.cometbft.evidence import (
+from torchbft.cometbft.protocol.checks import Genesis, first_block_error, link_error, record_error
+from torchbft.cometbft.protocol.evidence import (
     duplicate_vote_error,
     evidence_in,
     is_double_vote_proof,
 )
-from torchbft.protocols.cometbft.messages import (
+from torchbft.cometbft.protocol.messages import (
     FIRST_SECOND,
     LAST_SECOND,
     AccusedValidator,
@@ -32,6 +27,11 @@ from torchbft.protocols.cometbft.messages import (
     Timestamp,
     decode_record,
 )
+from torchbft.cometbft.rpc.responses import parse_record
+from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.wire import MAX_ITEM_BYTES, encode
 
 Chain = tuple[ChainRecord, ...]
 replace = msgspec.structs.replace

@@ -14,6 +14,13 @@ from kvstore_chain import genesis_of
 
 from checks import raises
 from cometbft_chain import ChainBuilder
+from torchbft.cometbft.protocol.checks import Genesis
+from torchbft.cometbft.protocol.messages import (
+    ChainRecord,
+    CometValidator,
+    Timestamp,
+    decode_record,
+)
 from torchbft.cometbft.rpc.responses import (
     parse_commit,
     parse_heights,
@@ -30,13 +37,6 @@ from torchbft.cometbft.sync.block_follower import (
 from torchbft.primitives.errors import CorruptLogError, DecodeError, TorchbftError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import encode
-from torchbft.protocols.cometbft.checks import Genesis
-from torchbft.protocols.cometbft.messages import (
-    ChainRecord,
-    CometValidator,
-    Timestamp,
-    decode_record,
-)
 from torchbft.storage.wal import AppendLog, read_log
 
 CHAIN_ID = "chain-qgplkr"

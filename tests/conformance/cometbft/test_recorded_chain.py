@@ -8,11 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from torchbft.cometbft.rpc.responses import parse_signed_header, parse_time
-from torchbft.primitives.abci import ValidatorUpdate
-from torchbft.primitives.errors import DecodeError
-from torchbft.primitives.wire import encode
-from torchbft.protocols.cometbft.checks import (
+from torchbft.cometbft.protocol.checks import (
     ExpectedHeader,
     Genesis,
     application_error,
@@ -23,14 +19,18 @@ from torchbft.protocols.cometbft.checks import (
     link_error,
     record_error,
 )
-from torchbft.protocols.cometbft.evidence import duplicate_vote_error
-from torchbft.protocols.cometbft.messages import (
+from torchbft.cometbft.protocol.evidence import duplicate_vote_error
+from torchbft.cometbft.protocol.messages import (
     BlockIdFlag,
     ChainRecord,
     Commit,
     CommitSig,
     decode_record,
 )
+from torchbft.cometbft.rpc.responses import parse_signed_header, parse_time
+from torchbft.primitives.abci import ValidatorUpdate
+from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.wire import encode
 
 Chain = tuple[ChainRecord, ...]
 replace = msgspec.structs.replace

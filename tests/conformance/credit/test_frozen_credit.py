@@ -3,17 +3,14 @@
 import hashlib
 
 from credit_runs import NAMES, staked_run
-from torchbft.primitives.wire import WIRE_VERSION, encode
-from torchbft.protocols.peer import create_application
-from torchbft.protocols.round.features.credit import accounts, records, scores
-from torchbft.protocols.round.features.credit.bridge import (
+from torchbft.features.credit.ledger import accounts, records, scores
+from torchbft.features.credit.ledger.bridge import (
     contributions_root,
     next_settlement,
     stake_state,
 )
-from torchbft.protocols.round.features.credit.queries import score_digest
-from torchbft.protocols.round.features.credit.scorer import batch_seed
-from torchbft.protocols.round.features.credit.statements import (
+from torchbft.features.credit.ledger.queries import score_digest
+from torchbft.features.credit.ledger.statements import (
     DepositVote,
     ScoreCommitment,
     ScoreReveal,
@@ -21,8 +18,12 @@ from torchbft.protocols.round.features.credit.statements import (
     SeatRequest,
     SetStake,
 )
+from torchbft.features.credit.role.scorer import batch_seed
+from torchbft.features.credit.simulator.part import application_of
+from torchbft.features.scoring.ledger import encode_scores
+from torchbft.primitives.wire import WIRE_VERSION, encode
+from torchbft.protocols.peer import create_application
 from torchbft.protocols.round.ledger.state import PayloadRef
-from torchbft.sim.round.features.credit import application_of
 
 FROZEN = {
     "run id": "ffc5f7c0e226afd78d97c5fe96f0f980",
@@ -40,7 +41,7 @@ def generated() -> dict[str, object]:
     on_chain = staked_run(3, version=2, on_chain=True, addresses=addresses)
     on_chain = create_application(on_chain).state
     header, claim = (WIRE_VERSION, bytes(32), 0, 1, "a"), application_of(run, "e", b"e" * 20)
-    reveal = ScoreReveal(*header, b"s" * 32, scores.encode_scores([1000, -4000, 0]))
+    reveal = ScoreReveal(*header, b"s" * 32, encode_scores([1000, -4000, 0]))
     updates = (PayloadRef("a", b"p" * 32, 9, bytes(32)), PayloadRef("b", b"q" * 32, 9, bytes(32)))
     funds = stake_state(create_application(run).state).funds
     first, second = (account.identity for account in funds.accounts[:2])

@@ -1,10 +1,10 @@
 """The signed and stored bytes of gossip runs, and the graphs that members must agree on."""
 
+from torchbft.features.gossip.protocol import messages as m
+from torchbft.features.gossip.protocol.topology import build_topology
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Gossip
-from torchbft.protocols.gossip import messages as m
-from torchbft.protocols.gossip.topology import build_topology
 
 
 def test_messages_and_records_keep_their_bytes():

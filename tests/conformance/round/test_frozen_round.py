@@ -31,7 +31,7 @@ def short(data: bytes) -> str:
 @cache
 def generated() -> dict[str, str]:
     """Return the hash of each value that must not change, by name."""
-    world = World(4, rounds=3).start()
+    world = World(4, rounds=3, version=1).start()
     found = {
         "ready": short(world.ready("peer-0")),
         "commitment": short(world.commit("peer-1", 0)),
@@ -69,7 +69,7 @@ def test_every_frozen_value_is_still_generated() -> None:
 def test_statement_sizes_are_within_their_bounds() -> None:
     """A transaction takes at most 4 KiB, a timeout vote or attestation 8 bytes per member."""
     for n in (4, 64):
-        world = World(n, rounds=3).start()
+        world = World(n, rounds=3, version=1).start()
         world.block(*(world.commit(name, 0) for name in world.names))
         constant = len(world.ready("peer-0"))
         for tx in (

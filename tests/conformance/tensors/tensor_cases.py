@@ -41,7 +41,7 @@ def model() -> nn.Module:
 
 
 def start(rule: str = "mean") -> AgreedState:
-    state = AgreedState.initial(model(), rule=aggregation.get(rule))
+    state = AgreedState.initial(model(), rule=aggregation.get(rule), version=1)
     return replace(
         state,
         parameters_D=numbers(state.layout.parameter_count, 1),

@@ -3,7 +3,7 @@
 import pytest
 
 from chain_runs import local_chain
-from torchbft.chain import wallet
+from torchbft.features.chain.contract import wallet
 
 
 @pytest.fixture(scope="module")

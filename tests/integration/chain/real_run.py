@@ -11,10 +11,10 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "support"))
 from msgspec.structs import replace
 
 from chain_runs import local_chain
-from torchbft.chain.contract import Contract
-from torchbft.chain.encoding import Deployment
-from torchbft.chain.wallet import KEY_FILE, load_key
 from torchbft.cli.main import main
+from torchbft.features.chain.contract.client import Contract
+from torchbft.features.chain.contract.encoding import Deployment
+from torchbft.features.chain.contract.wallet import KEY_FILE, load_key
 from torchbft.local.swarm import SwarmPlan, create_local_run, run_swarm
 from torchbft.primitives.runspec import dump_run
 

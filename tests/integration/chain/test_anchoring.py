@@ -12,11 +12,11 @@ from support.local_chain import address, rpc, settlement_of
 
 from chain_runs import FOUNDERS, KEYS, SUCCESSORS, local_chain, signed_by
 from checks import raises
-from torchbft.chain import anchoring
-from torchbft.chain.contract import ChainError, Contract, ContractCall
-from torchbft.chain.encoding import Deployment
-from torchbft.chain.signatures import newest_certified
-from torchbft.verify.anchor import verify_anchors
+from torchbft.features.chain.contract import anchoring
+from torchbft.features.chain.contract.client import ChainError, Contract, ContractCall
+from torchbft.features.chain.contract.encoding import Deployment
+from torchbft.features.chain.contract.signatures import newest_certified
+from torchbft.features.chain.verifier import verify_anchors
 
 pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.xdist_group("anvil")]
 

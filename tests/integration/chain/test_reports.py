@@ -8,9 +8,9 @@ from support.local_chain import address, settlement_of
 
 from chain_runs import FOUNDERS, KEYS, local_chain, signed_by
 from checks import raises
-from torchbft.chain.contract import ChainError, Contract
-from torchbft.chain.encoding import Checkpoint, Deployment, sign, split_signatures
-from torchbft.chain.signatures import newest_certified
+from torchbft.features.chain.contract.client import ChainError, Contract
+from torchbft.features.chain.contract.encoding import Checkpoint, Deployment, sign, split_signatures
+from torchbft.features.chain.contract.signatures import newest_certified
 
 pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.xdist_group("anvil")]
 

@@ -12,20 +12,20 @@ from support.local_chain import address, rpc
 from chain_runs import FOUNDERS, KEYS, local_chain, signed_by
 from membership import all_want
 from node_swarm import PATIENT, LocalSwarm, run_swarm
-from torchbft.chain import anchoring, wallet
-from torchbft.chain.contract import Contract, checksum
-from torchbft.chain.encoding import Deployment
-from torchbft.chain.signatures import save_checkpoints
 from torchbft.cli.main import main
-from torchbft.node.features import chain_bridge as bridge
-from torchbft.primitives.runspec import dump_run, load_run
-from torchbft.primitives.wire import decode
-from torchbft.protocols.round.features.credit.bridge import (
+from torchbft.features.chain.contract import anchoring, wallet
+from torchbft.features.chain.contract.client import Contract, checksum
+from torchbft.features.chain.contract.encoding import Deployment
+from torchbft.features.chain.contract.signatures import save_checkpoints
+from torchbft.features.chain.node import bridge
+from torchbft.features.credit.ledger.bridge import (
     SeatClaim,
     is_signed,
     next_chain_event,
     settlement,
 )
+from torchbft.primitives.runspec import dump_run, load_run
+from torchbft.primitives.wire import decode
 from torchbft.protocols.round.ledger.changes import Remove
 from warm_python import warm_python
 
@@ -77,7 +77,7 @@ def test_training_goes_on_in_an_outage_and_the_contract_catches_up(url, tmp_path
     """During the outage a deposit is made, a validator is removed and another one restarts."""
     monkeypatch.setattr(bridge, "POLL_SECONDS", 0.3)
     monkeypatch.setattr(anchoring, "TURN_SECONDS", 0.5)
-    monkeypatch.setattr("torchbft.chain.contract.RPC_SECONDS", 3.0)
+    monkeypatch.setattr("torchbft.features.chain.contract.client.RPC_SECONDS", 3.0)
     swarm = LocalSwarm(tmp_path, count=5, rounds=100_000, timing=PATIENT, limit=180)
     keys = {name: wallet.create_key(tmp_path / name / wallet.KEY_FILE) for name in swarm.names}
     swarm.run = local_chain.on_chain(swarm.run, keys, confirmations=0)

@@ -21,15 +21,16 @@ import pytest
 from torchbft.cometbft.binary import find_binary
 from torchbft.cometbft.engine import CometBftEngine
 from torchbft.cometbft.genesis import validator_address
+from torchbft.cometbft.protocol.hashes import header_hash, merkle_root, sign_bytes
+from torchbft.cometbft.protocol.messages import BlockId, SignedMsgType
 from torchbft.cometbft.rpc.client import RpcError
 from torchbft.cometbft.rpc.responses import ED25519, parse_signed_header, parse_time
 from torchbft.net.ports import free_ports
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Data, Ledger, RunSpec, new_member
-from torchbft.protocols.cometbft.hashes import header_hash, merkle_root, sign_bytes
-from torchbft.protocols.cometbft.messages import BlockId, SignedMsgType
 
 SECONDS = 120.0
 """Timeout in seconds for any wait. An idle machine needs less than ten."""
@@ -99,6 +100,7 @@ class Swarm:
         ports = free_ports(2 * count)
         self.run = RunSpec(
             name="engines",
+            version=LATEST_VERSION,
             seed="33" * 32,
             members=tuple(
                 new_member(

@@ -24,8 +24,8 @@ from typing import Any
 from comet_swarm import SECONDS, free_ports
 
 from torchbft.cometbft.binary import find_binary
-from torchbft.protocols.cometbft.hashes import header_hash
-from torchbft.protocols.cometbft.messages import (
+from torchbft.cometbft.protocol.hashes import header_hash
+from torchbft.cometbft.protocol.messages import (
     BlockHeader,
     BlockId,
     ChainRecord,

@@ -14,6 +14,7 @@ from comet_swarm import needs_cometbft
 from node_swarm import LocalSwarm, honest, run_swarm
 from torchbft.cometbft import engine
 from torchbft.cometbft.config import build_config
+from torchbft.cometbft.protocol.messages import decode_record
 from torchbft.cometbft.rpc.client import RpcClient, RpcError
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.node import shutdown
@@ -21,7 +22,6 @@ from torchbft.primitives import telemetry
 from torchbft.primitives.abci import CODE_OK, TxResult
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.runspec import Ledger, RunSpec
-from torchbft.protocols.cometbft.messages import decode_record
 from torchbft.storage.wal import read_log
 
 pytestmark = [

@@ -11,18 +11,15 @@ from comet_swarm import Swarm, double_vote_evidence, light_client_attack, needs_
 
 from checks import raises
 from torchbft.cometbft.genesis import chain_genesis, chain_id
-from torchbft.cometbft.rpc.client import RpcError
-from torchbft.cometbft.sync.block_follower import CHAIN_LOG, BlockFollower
-from torchbft.primitives.ids import Height, PeerId
-from torchbft.protocols.cometbft.checks import first_block_error, link_error, record_error
-from torchbft.protocols.cometbft.evidence import (
+from torchbft.cometbft.protocol.checks import first_block_error, link_error, record_error
+from torchbft.cometbft.protocol.evidence import (
     duplicate_vote_error,
     evidence_in,
     is_double_vote_proof,
     light_client_attack_error,
 )
-from torchbft.protocols.cometbft.hashes import header_hash
-from torchbft.protocols.cometbft.messages import (
+from torchbft.cometbft.protocol.hashes import header_hash
+from torchbft.cometbft.protocol.messages import (
     MAX_UNVERIFIED_SIGNATURE,
     BlockIdFlag,
     ChainRecord,
@@ -30,6 +27,9 @@ from torchbft.protocols.cometbft.messages import (
     address_of,
     decode_record,
 )
+from torchbft.cometbft.rpc.client import RpcError
+from torchbft.cometbft.sync.block_follower import CHAIN_LOG, BlockFollower
+from torchbft.primitives.ids import Height, PeerId
 from torchbft.storage.wal import read_log
 
 pytestmark = [

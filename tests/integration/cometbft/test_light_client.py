@@ -10,10 +10,10 @@ from comet_swarm import needs_cometbft
 from light_client import verdict
 
 from cometbft_chain import ChainBuilder, crafted_signature
+from torchbft.cometbft.protocol.checks import Genesis, link_error, record_error
+from torchbft.cometbft.protocol.hashes import consensus_hash
+from torchbft.cometbft.protocol.messages import ChainRecord, CometValidator, CommitSig, Timestamp
 from torchbft.primitives.keys import SigningKey
-from torchbft.protocols.cometbft.checks import Genesis, link_error, record_error
-from torchbft.protocols.cometbft.hashes import consensus_hash
-from torchbft.protocols.cometbft.messages import ChainRecord, CometValidator, CommitSig, Timestamp
 
 pytestmark = [
     pytest.mark.integration,

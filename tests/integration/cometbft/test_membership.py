@@ -11,11 +11,11 @@ from comet_swarm import needs_cometbft
 
 from membership import all_want, move_and_replace, newcomer, replace_the_founder, rotation
 from node_swarm import LocalSwarm, run_swarm
+from torchbft.cometbft.protocol.messages import BlockIdFlag, ChainRecord, decode_record
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.primitives import telemetry
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Ledger, dump_run
-from torchbft.protocols.cometbft.messages import BlockIdFlag, ChainRecord, decode_record
 from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.storage.wal import read_log
 from torchbft.verify.run import verify
@@ -133,7 +133,7 @@ def test_a_newcomer_joins_through_a_contact_after_all_founders_have_left(tmp_pat
 
 def test_one_member_moves_and_a_lost_one_is_replaced(tmp_path: Path) -> None:
     ledger = Ledger(kind="cometbft")
-    swarm = LocalSwarm(tmp_path / "peers", rounds=ROUNDS, ledger=ledger, limit=240, version=4)
+    swarm = LocalSwarm(tmp_path / "peers", rounds=ROUNDS, ledger=ledger, limit=240)
     (tmp_path / "run.toml").write_text(dump_run(swarm.run))
     run_swarm(swarm, move_and_replace)
     verdict = verify(tmp_path)

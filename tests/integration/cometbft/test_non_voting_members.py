@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from comet_swarm import needs_cometbft
 
+from torchbft.cometbft.protocol.messages import decode_record
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.primitives.runspec import load_run
-from torchbft.protocols.cometbft.messages import decode_record
 from torchbft.report.run_view import load_run_view
 from torchbft.storage.wal import read_log
 from warm_python import warm_python

@@ -21,6 +21,7 @@ from torchbft.cometbft.engine import CometBftEngine
 from torchbft.cometbft.genesis import genesis_document
 from torchbft.primitives.abci import CODE_OK
 from torchbft.primitives.errors import HaltError
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Data, Ledger, RunSpec, Training, new_member
@@ -122,6 +123,7 @@ class CometBftCluster:
         self.voting = {name: SigningKey.derive(b"v" * 32, name) for name in names}
         self.run = RunSpec(
             name="two-engines",
+            version=LATEST_VERSION,
             seed="44" * 32,
             members=tuple(
                 new_member(

@@ -14,14 +14,15 @@ from safetensors.torch import save_file
 from exporting import TOKENS
 from torchbft import join
 from torchbft.cli.main import main
+from torchbft.features.configuration.verifier import log as configuration
+from torchbft.features.configuration.verifier import stored_form
 from torchbft.net.ports import free_ports
 from torchbft.primitives.configuration import entries_of
 from torchbft.primitives.formats import of
 from torchbft.pytorch.export.configuration import _of_files, check_settings
-from torchbft.pytorch.export.model_config import MODEL_CONFIG, MODEL_CONSTANTS, ModelConfig
+from torchbft.pytorch.export.model_config import MODEL_CONFIG, MODEL_CONSTANTS
+from torchbft.pytorch.export.saved_form import ModelConfig
 from torchbft.storage.lock import lock_holder, stop_lock_holder
-from torchbft.verify import stored_form
-from torchbft.verify.features import configuration
 
 UP, GATE = (f"model.layers.0.mlp.{x}_proj.weight" for x in ("up", "gate"))
 ADDITIONS = {

@@ -39,7 +39,8 @@ def test_a_stored_run_exports_its_last_signed_model_without_payloads(torchbft, t
     last = [item for item in verify(run).rounds if item.root][-1]
     for payloads in run.glob("peers/*/payloads"):
         shutil.rmtree(payloads)
-    result = torchbft("export", run, "--json").data
+    chosen = () if name.endswith("finished") else ("--round", last.round)
+    result = torchbft("export", run, *chosen, "--json").data
     assert (result["round"], result["root"]) == (last.round + 1, last.root)
     assert result["final"] == name.endswith("finished")
     task = load_task("digits")
@@ -58,9 +59,12 @@ def test_verify_and_the_best_round_say_if_the_run_is_unfinished(torchbft, tmp_pa
         append_record(folder, SiteReport(1, folder.name, {"loss": 1.0}))
     verified = torchbft("verify", run, "--json")
     assert verified.data["finished"] == is_finished
-    for ran in (verified, torchbft("export", run, "--best")):
-        assert ran.code == 0, ran.err
-        assert ("the run has not finished" not in ran.err) == is_finished
+    assert verified.code == 0
+    assert torchbft("verify", run).out.startswith("verified: ") == is_finished
+    for options in ((), ("--best",)):
+        ran = torchbft("export", run, "--force", *options)
+        assert (ran.code, "run-unfinished" in ran.err) == ((0, False) if is_finished else (3, True))
+        assert (run / "export").exists() == is_finished
 
 
 def test_forged_and_unsigned_checkpoints_are_passed_over(torchbft, run):
@@ -75,11 +79,20 @@ def test_forged_and_unsigned_checkpoints_are_passed_over(torchbft, run):
     assert "peer-2" in ran.err
 
 
-def test_an_older_signed_checkpoint_is_not_reported_as_final(torchbft, run):
-    (run / "peers/peer-2/checkpoints/round-3.safetensors").unlink()
+@pytest.mark.parametrize("damage", [Path.unlink, forge])
+def test_a_lost_last_checkpoint_is_rebuilt_or_nothing_is_written(torchbft, run, damage):
+    root = verify(run).rounds[-1].root
+    damage(run / "peers/peer-2/checkpoints/round-3.safetensors")
     ran = torchbft("export", run, "--name", "peer-2", "--json")
-    assert (ran.data["member"], ran.data["round"], ran.data["final"]) == ("peer-2", 2, False)
-    assert "warning: " in ran.err
+    assert (ran.data["round"], ran.data["root"], ran.data["final"]) == (3, root, True)
+
+    shutil.rmtree(run / "export")
+    for payloads in run.glob("peers/*/payloads"):
+        shutil.rmtree(payloads)
+    assert (run / "peers/peer-2/checkpoints/round-2.safetensors").exists()
+    ran = torchbft("export", run, "--name", "peer-2")
+    assert (ran.code, "round-not-kept" in ran.err) == (4, True)
+    assert not (run / "export").exists()
 
 
 @pytest.mark.parametrize(
@@ -88,6 +101,8 @@ def test_an_older_signed_checkpoint_is_not_reported_as_final(torchbft, run):
 def test_nothing_is_written_without_a_signed_checkpoint(torchbft, run, fault, code):
     for path in run.glob("peers/*/checkpoints/*") if fault == "forged" else ():
         forge(path)
+    for path in run.glob("peers/*/payloads") if fault == "forged" else ():
+        shutil.rmtree(path)
     for log in run.glob("peers/*/blocks.log"):
         if fault == "damaged logs":
             log.write_bytes(log.read_bytes()[:40] + b"flip" + log.read_bytes()[44:])

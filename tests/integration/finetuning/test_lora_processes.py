@@ -57,7 +57,7 @@ def test_the_demo_fine_tunes_a_local_model_despite_an_attacker(torchbft, peft, t
     result = check_demo(torchbft, peft, tmp_path / "run", str(tiny_gpt2), DEFAULT_TEXT, *options)
     drop_without_attacker = result["loss_before"] - result["reference_loss"]
     assert result["loss_before"] - result["loss"] >= 0.8 * drop_without_attacker > 0
-    assert result["undefended_loss"] > result["loss_before"]
+    assert result["undefended_loss"] > result["loss_before"] > result["honest_only_loss"]
 
 
 def test_the_demo_fine_tunes_distilgpt2_despite_an_attacker(torchbft, peft, tmp_path):

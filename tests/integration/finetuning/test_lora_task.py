@@ -154,7 +154,7 @@ def test_a_damaged_or_unsafe_model_directory_is_rejected(rejected, tiny_gpt2, tm
 
 def test_a_missing_extra_is_named(rejected, monkeypatch):
     monkeypatch.setitem(sys.modules, "peft", None)
-    assert ".[lora]" in rejected()
+    assert ".[huggingface]" in rejected()
 
 
 @pytest.mark.parametrize("option", ["--model", "--text"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import warnings
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -16,6 +17,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import TensorDataset
 
 import torchbft
+from torchbft.errors import UnfinishedError
 from torchbft.protocols.round.roles.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import own_positions, part_of
 from torchbft.pytorch.joining.start_state import initial_state
@@ -118,12 +120,13 @@ def _play(
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         session = torchbft.join(run, model, optimizer, link=swarm.link(f"peer-{index:02d}"))
         sessions[index] = session
-        for count, (x, y) in enumerate(session.batches(points)):
-            if index == 3 and count == leaves:
-                break
-            optimizer.zero_grad()
-            functional.cross_entropy(model(x), y).backward()
-            optimizer.step()
+        with suppress(UnfinishedError):  # the test reads ``over``
+            for count, (x, y) in enumerate(session.batches(points)):
+                if index == 3 and count == leaves:
+                    break
+                optimizer.zero_grad()
+                functional.cross_entropy(model(x), y).backward()
+                optimizer.step()
 
     threads = [threading.Thread(target=peer, args=(index,)) for index in range(4)]
     for thread in threads:

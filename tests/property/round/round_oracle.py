@@ -1,9 +1,11 @@
-"""An independent, slow implementation of ``docs/protocol/round.md``, for run file version 1.
+"""An independent, slow implementation of ``docs/protocol/round.md``.
 
 It shares no code with the real transition function. An item is a statement as a tuple ``(kind,
 author, round, content)``. A membership vote is ``("member:" + repr(change), author, round,
 change)``, where the change is ``("admit", name, roles, power, tag)``, ``("remove", name)`` or
 ``("rotate", name, tag)``. A key is a pair of name and tag.
+
+It knows each version's rules for these items. It has no abstentions, stop votes or features.
 """
 
 from __future__ import annotations
@@ -85,9 +87,13 @@ class Oracle:
         m_min: int,
         rounds: int,
         order: Callable[[tuple], object],
+        version: int,
     ) -> None:
         """``order`` is the sort key for changes that pass together: their encoding."""
         self.order = order
+        self.repeats_void_rounds = version >= 2
+        self.changes_together = version >= 5
+        self.forgives_absence = version >= 7
         self.rounds, self.first = rounds, (len(names), f, m_min)
         self.members = {name: OracleMember(True, 1, (name, "")) for name in names}
         self.keys = {(name, "") for name in names}
@@ -110,7 +116,7 @@ class Oracle:
 
     def is_valid(self, item: Item) -> bool:
         kind, author, number, _ = item
-        if self.now.phase == "finished" or number >= self.rounds:
+        if self.now.phase == "finished" or (number >= self.rounds and not self.repeats_void_rounds):
             return False
         if number not in (self.now.number - 1, self.now.number, self.now.number + 1) or number < 0:
             return False
@@ -157,7 +163,7 @@ class Oracle:
     def apply_change(
         self, members: dict[str, OracleMember], keys: set[tuple[str, str]], change: tuple
     ) -> tuple[dict[str, OracleMember], set[tuple[str, str]]] | None:
-        """Return the members and used keys after a change, or None if it is invalid."""
+        """Return the members and used keys after a change, or None if it is invalid in itself."""
         kind, name = change[:2]
         new = dict(members)
         if kind == "remove":
@@ -175,19 +181,36 @@ class Oracle:
                 )
             else:
                 new[name] = replace(members[name], key=key)
-        active = self.active(new).values()
-        if not any(p.power for p in active) or not any(p.contributes for p in active):
-            return None
         return new, keys
 
-    def plan(self) -> tuple[dict[str, OracleMember], set[tuple[str, str]]]:
+    def can_work(self, members: dict[str, OracleMember]) -> bool:
+        active = self.active(members).values()
+        return any(p.power for p in active) and any(p.contributes for p in active)
+
+    def all_changes(self) -> tuple[dict[str, OracleMember], set[tuple[str, str]]]:
+        """Make the passed changes, however few members they leave."""
         plan = self.members, self.keys
         for change in self.passed:
             plan = self.apply_change(*plan, change) or plan
         return plan
 
+    def plan(self) -> tuple[dict[str, OracleMember], set[tuple[str, str]]]:
+        if self.changes_together and self.can_work(self.all_changes()[0]):
+            return self.all_changes()
+        plan = self.members, self.keys
+        for change in self.passed:
+            after = self.apply_change(*plan, change)
+            if after is not None and self.can_work(after[0]):
+                plan = after
+        return plan
+
     def possible(self, change: tuple) -> bool:
-        return change not in self.passed and self.apply_change(*self.plan(), change) is not None
+        if change in self.passed:
+            return False
+        if self.changes_together:  # further votes may make up for what it takes away
+            return self.apply_change(*self.all_changes(), change) is not None
+        after = self.apply_change(*self.plan(), change)
+        return after is not None and self.can_work(after[0])
 
     def count_votes(self) -> None:
         votes: dict[tuple, set[str]] = {}
@@ -327,7 +350,8 @@ class Oracle:
 
     def end(self, round_: OracleRound, verdict: str) -> bool:
         round_.verdict = verdict
-        if round_.number + 1 < self.rounds:
+        counted = sum(bool(p.accepted) for p in self.history)
+        if (counted if self.repeats_void_rounds else len(self.history)) < self.rounds:
             self.make_changes()
             self.open_next()
         else:
@@ -336,9 +360,6 @@ class Oracle:
 
     def revoke(self, round_: OracleRound) -> bool:
         round_.accepted, round_.verdict = (), "void"
-        if round_ is self.now:
-            round_.phase = "finished"
-            return True
         return self.end(self.now, "void")
 
     def make_changes(self) -> None:
@@ -368,12 +389,16 @@ class Oracle:
 
     def open_next(self) -> None:
         if len(self.history) >= 2:
+            if self.forgives_absence:
+                for name in set(self.history[-2].accepted) - set(self.inactive):
+                    self.inactive_count.pop(name, None)
             for name in sorted(self.inactive):
                 done = [p for p in self.history[:-1] if p.number >= self.inactive[name] - 1]
                 row = 0
                 for round_ in done:
                     row = row + 1 if self.took_part(round_, name) else 0
-                if row >= min(2 ** self.inactive_count[name], 64):
+                doublings = self.inactive_count[name] - self.forgives_absence
+                if row >= min(2**doublings, 64):
                     del self.inactive[name]
                     self.recovered[name] = self.history[-1].number
         members = self.active(self.members)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 
 import pytest
 from hypothesis import given, settings
@@ -16,6 +17,7 @@ from hypothesis import strategies as st
 from round_oracle import Item, Oracle
 
 from round_world import World
+from torchbft.primitives.formats import LATEST_VERSION, Format
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.ledger import events as ev
 from torchbft.protocols.round.ledger import transition, validation
@@ -26,7 +28,8 @@ from torchbft.protocols.round.ledger.outcomes import attestations_with_status
 from torchbft.protocols.round.ledger.state import RoundPhase, decode_state
 from torchbft.protocols.round.ledger.transition import apply_block
 
-ROUNDS = 6
+ROUNDS = 4
+"""Few enough that some random ledgers reach the end, although void rounds are repeated."""
 _CACHE: dict[tuple, bytes] = {}
 
 
@@ -221,21 +224,30 @@ def record_endings(
             ended.sort()
 
 
-def begin(n: int, m_min: int) -> tuple[World, Oracle]:
+def begin(
+    n: int, m_min: int, version: int = LATEST_VERSION, rounds: int = ROUNDS
+) -> tuple[World, Oracle]:
     f = (n - 1) // 3
-    world = World(n, rounds=ROUNDS, m_min=m_min)
+    world = World(n, rounds=rounds, m_min=m_min, version=version)
     for change in CHANGES:
         if change[0] != "remove":
             world.new_key(change[1], change[-1])
     world.block(*(world.ready(name) for name in world.names))
     return world, Oracle(
-        world.names, f, m_min, ROUNDS, lambda change: encode(change_of(world, change))
+        world.names, f, m_min, rounds, lambda change: encode(change_of(world, change)), version
     )
 
 
-def play(n: int, m_min: int, seed: int, blocks: int = 40) -> tuple[World, Oracle, list]:
+def play(
+    n: int,
+    m_min: int,
+    seed: int,
+    blocks: int = 40,
+    version: int = LATEST_VERSION,
+    rounds: int = ROUNDS,
+) -> tuple[World, Oracle, list]:
     """Apply a random ledger with both implementations, and assert that they agree."""
-    world, oracle = begin(n, m_min)
+    world, oracle = begin(n, m_min, version, rounds)
     ended: list[tuple[int, str, tuple[str, ...]]] = []
     made = []
     source = adversary(random.Random(seed), world)
@@ -254,21 +266,31 @@ def play(n: int, m_min: int, seed: int, blocks: int = 40) -> tuple[World, Oracle
 
 
 SETTING = st.sampled_from([(4, 3), (4, 1), (7, 5), (7, 2)])
+VERSION = st.just(LATEST_VERSION) | st.integers(1, LATEST_VERSION)
 
 
 @pytest.mark.parametrize(("n", "m_min"), [(4, 3), (4, 1), (7, 5), (7, 2)])
 def test_the_transition_function_agrees_with_the_oracle(n: int, m_min: int) -> None:
-    for seed in range(4):
-        play(n, m_min, seed)
+    for seed, version in enumerate((LATEST_VERSION, LATEST_VERSION, LATEST_VERSION, 1)):
+        play(n, m_min, seed, version=version)
 
 
 @pytest.mark.slow
 @settings(max_examples=60, deadline=None)
-@given(setting=SETTING, seed=st.integers(0, 2**32))
+@given(setting=SETTING, seed=st.integers(0, 2**32), version=VERSION)
 def test_the_transition_function_agrees_with_the_oracle_for_any_seed(
-    setting: tuple[int, int], seed: int
+    setting: tuple[int, int], seed: int, version: int
 ) -> None:
-    play(*setting, seed)
+    play(*setting, seed, version=version)
+
+
+def test_a_long_ledger_follows_the_backoff_of_its_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    long_ledger = partial(play, 4, 1, seed=2, blocks=150, rounds=30)
+    long_ledger()
+    long_ledger(version=6)
+    monkeypatch.setattr(Format.expects_returning_members, "since", LATEST_VERSION + 1)
+    with pytest.raises(AssertionError):
+        long_ledger()
 
 
 def test_an_early_vote_is_a_new_statement_after_a_conviction_shifts_its_bitmap(

@@ -17,7 +17,6 @@ EVIDENCE = {
     "equivocator": Fault.EQUIVOCATION,
     "double_voter": Fault.DOUBLE_VOTE,
     "bad_opener": Fault.BAD_OPENING,
-    "oversized": Fault.MALFORMED_PAYLOAD,
 }
 LONGER = {"crasher": {"rounds": 12, "strength": 2.5}}
 """The crasher's outages are random, and its default suits rounds that take seconds."""
@@ -47,7 +46,7 @@ def test_two_attackers_of_seven_harm_only_themselves(attacked_run: Make, name: s
     for accepted in attacked.sets.decided.values():
         assert set(attacked.honest) <= set(accepted)
 
-    expected = attacks.expectation(name)
+    expected = attacks.get(name).expected
     byzantine = set(attacked.byzantine)
     assert set(attacked.named) == (byzantine if expected.named else set())
     assert set(attacked.suspected) <= byzantine

@@ -11,13 +11,13 @@ from parts.network.history import History, MemberHistory
 from parts.network.members import QUIET_ROUNDS, Kill, Killer, Member, Usage
 
 from credit_runs import accounts_of, in_round, play, staked_run
+from torchbft.features.audit.simulator.part import Audits
+from torchbft.features.credit.ledger.claims import Seat
+from torchbft.features.credit.ledger.events import Slashed
+from torchbft.features.credit.simulator.part import Stakes, application_of
 from torchbft.primitives.runspec import Audit
 from torchbft.primitives.telemetry import RoundEnded
-from torchbft.protocols.round.features.credit.claims import Seat
-from torchbft.protocols.round.features.credit.events import Slashed
 from torchbft.protocols.round.ledger.events import Convicted
-from torchbft.sim.round.features.audit import Audits
-from torchbft.sim.round.features.credit import Stakes, application_of
 from torchbft.sim.round.harness import RoundHarness
 from torchbft.verify.findings import Problem, Verdict, VerifiedRound
 

@@ -10,22 +10,22 @@ from msgspec.structs import replace
 
 import audit_tasks
 from checks import raises
-from torchbft.attacks.cheats.training import ForeignPayload, Interpolated, LowPrecision
-from torchbft.bench.audit_trials import SoloMember, audit
+from torchbft.attacks.cheats import ForeignPayload, Interpolated, LowPrecision
+from torchbft.features.audit.bench import SoloMember, audit
+from torchbft.features.audit.interface import AuditTask, Duty
+from torchbft.features.audit.ledger.statements import AuditOpening
+from torchbft.features.audit.storage import AuditFiles
+from torchbft.features.audit.trainer.evidence import read_evidence, write_evidence
+from torchbft.features.audit.trainer.opening import Subject
+from torchbft.features.audit.trainer.replica import run_to_end
+from torchbft.features.audit.trainer.task_audits import MemberAudits
+from torchbft.features.audit.view import audit_view
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Data, Task, dump_run, load_run, new_member, parse_run
-from torchbft.protocols.round.features.audit.interface import AuditTask, Duty
-from torchbft.protocols.round.features.audit.statements import AuditOpening
 from torchbft.protocols.round.ledger import messages as m
-from torchbft.pytorch.features.audit.evidence import read_evidence, write_evidence
-from torchbft.pytorch.features.audit.opening import Subject
-from torchbft.pytorch.features.audit.replica import run_to_end
-from torchbft.pytorch.features.audit.task_audits import MemberAudits
-from torchbft.pytorch.pinning.task import pin_task
-from torchbft.report.audits import audit_view
 from torchbft.report.run_view import RunView
-from torchbft.storage.audit_files import AuditFiles
+from torchbft.signing.task_pin import pin_task
 
 TASK = f"{audit_tasks.__file__}:Plain"
 IDENTITY, VOTING = (SigningKey.derive(bytes(32), name) for name in ("identity", "voting"))

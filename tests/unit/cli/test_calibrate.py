@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from torchbft.calibration import audit
 from torchbft.calibration import vote as calibration
 from torchbft.cli.output import ExitCode
+from torchbft.features.audit import calibration as audit
 from torchbft.inference.verification.tolerance import Tolerance
 
 

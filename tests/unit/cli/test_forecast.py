@@ -19,9 +19,9 @@ from torchbft.cli.round_forecast import RoundForecast, forecast_round
 from torchbft.net.ports import free_ports
 from torchbft.primitives.machine import LocalSettings
 from torchbft.primitives.runspec import Aggregation, RunSpec, Storage, Training
+from torchbft.primitives.wording import format_bytes
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.tasks import get_task
-from torchbft.report.formatting import format_bytes
 from torchbft.report.resources import START_FILE_T, ModelSize, forecast
 from torchbft.tensors.state import AgreedState
 

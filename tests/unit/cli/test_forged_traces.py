@@ -9,7 +9,7 @@ import pytest
 
 from report_page import Page
 from torchbft.primitives import telemetry as t
-from torchbft.verify import verify
+from torchbft.verify.run import verify
 
 Torchbft = Callable[..., Any]
 INNOCENT, GUILTY, AT = "peer-b", "peer-d", 1e9

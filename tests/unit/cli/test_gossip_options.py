@@ -6,10 +6,10 @@ from msgspec.structs import replace
 
 from checks import raises
 from torchbft.cli.doctor import _check_settings
+from torchbft.features.gossip.protocol.topology import byzantine_bound
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Gossip, dump_run, load_run, parse_run
 from torchbft.primitives.screening import TRIAL_SHARE, Screening
-from torchbft.protocols.gossip.topology import byzantine_bound
 from torchbft.protocols.peer import create_application
 from torchbft.pytorch.solo import local_run
 from torchbft.runfile.runnable import check_runnable

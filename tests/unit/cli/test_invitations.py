@@ -18,8 +18,6 @@ import pytest
 from msgspec.structs import replace
 
 from checks import raises
-from torchbft.cli.invitation import enrolment, founding
-from torchbft.cli.invitation.founding import FoundingHandler
 from torchbft.cli.main import main
 from torchbft.cometbft import binary, install
 from torchbft.net import admission
@@ -32,6 +30,8 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec, Task, dump_run, load_run, new_member
 from torchbft.pytorch.tasks import DEFAULT_LANGUAGE_MODEL
 from torchbft.runfile.runnable import repin_command
+from torchbft.signing.invitation import enrolment, founding
+from torchbft.signing.invitation.founding import FoundingHandler
 from torchbft.storage.keystore import load_proposals
 from torchbft.storage.peer_keys import PeerKeys
 

@@ -4,7 +4,9 @@ import pytest
 
 from torchbft.cli.main import main
 from torchbft.local.scripts import verdict
+from torchbft.local.scripts.noise import HeldOutSet
 from torchbft.local.scripts.timing import RehearsalTiming, StepCost
+from torchbft.primitives.metric_names import quality_metric
 from torchbft.primitives.runspec import load_run
 from torchbft.pytorch.solo import local_run
 from torchbft.report.rehearsal import RehearsalSummary, TimedRun
@@ -33,7 +35,7 @@ def answer(timing, *, metric="loss", time_share=1.0, sign=1, **ends):
     times = dict.fromkeys(ends, TimedRun(timing.affordable_steps, time_share * timing.seconds))
     times["together"] = TimedRun(timing.steps, timing.seconds)
     times["alone"] = TimedRun(timing.steps, timing.seconds_alone(timing.steps))
-    return verdict.join_verdict({metric: curves}, times, timing, rounds)
+    return verdict.race_verdict(verdict.Race(metric, curves, times, timing, HeldOutSet()), rounds)
 
 
 @pytest.mark.parametrize(("metric", "sign"), [("loss", 1), ("reward", -1)])
@@ -84,7 +86,8 @@ def test_weak_evidence_gives_no_answer():
     assert answer(timing_of(3), **ends).answer == verdict.TOO_SHORT
     assert answer(timing_of(), **ends | {"together": noisy}).answer == verdict.TOO_SHORT
     assert answer(timing_of(), time_share=0.5, **ends).answer == verdict.UNKNOWN
-    assert answer(timing_of(), metric="training loss", **ends).answer == verdict.UNKNOWN
+    assert quality_metric(["training loss"]) is None
+    assert verdict.unraced_verdict(has_metric=False).answer == verdict.UNKNOWN
 
 
 @pytest.mark.parametrize(

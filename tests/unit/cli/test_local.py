@@ -16,6 +16,7 @@ import pytest
 import torch
 
 from checks import raises
+from torchbft.errors import UnfinishedError
 from torchbft.local import swarm as module
 from torchbft.local.swarm import (
     GRACE_SECONDS,
@@ -235,7 +236,8 @@ def test_the_supervisor_starts_each_peer_with_its_keys_hooks_and_shard(
 
     def train_with(*given: object, **options: object) -> Any:
         trainers.append((given, options))
-        return SimpleNamespace(status=status)
+        if status != "finished":
+            raise UnfinishedError(status)
 
     monkeypatch.setattr("torchbft.node.launch.run_node", run_node)
     monkeypatch.setattr("torchbft.pytorch.train.train_with", train_with)

@@ -26,8 +26,9 @@ from torchbft.cli.help import GROUPED_COMMANDS, MAIN_OPTIONS, OPTION_GROUPS, SEC
 from torchbft.cli.join import TrainingOptions, train_or_explain
 from torchbft.cli.main import COMMANDS, build, main
 from torchbft.cli.options import RULES, STAGES
-from torchbft.cli.output import ExitCode, exit_code, print_error, print_result, print_status
+from torchbft.cli.output import ExitCode, exit_code, print_error, print_result
 from torchbft.primitives import console
+from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import (
     ConfigError,
     CorruptLogError,
@@ -260,8 +261,8 @@ def test_codes_are_documented_in_the_help(torchbft: Torchbft) -> None:
         assert f"{int(code)} " in text.split("Exit codes:")[1]
 
 
-def test_commands_are_listed_in_order_and_aliases_last() -> None:
-    assert [command.name for command in build().registered_commands] == [*PLAIN_COMMANDS, "vote"]
+def test_commands_are_listed_in_order() -> None:
+    assert [command.name for command in build().registered_commands] == [*PLAIN_COMMANDS]
 
 
 def test_a_result_is_printed_as_json_or_text(capsys: pytest.CaptureFixture[str]) -> None:

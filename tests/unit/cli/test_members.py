@@ -157,13 +157,10 @@ def test_a_removed_member_can_request_admission_with_a_new_key(
     PeerKeys.load(directory(mine, "lab-1")).check(load_run(mine), "lab-1", directory(mine, "lab-1"))
 
 
-@pytest.mark.parametrize("command", ["members", "vote"])
-def test_a_member_is_voted_out_by_name(
-    torchbft: Callable, run_files: list[Path], command: str
-) -> None:
-    assert torchbft(command, run_files[0], "remove", "lab-2").out == "voted for: remove lab-2\n"
+def test_a_member_is_voted_out_by_name(torchbft: Callable, run_files: list[Path]) -> None:
+    assert torchbft("members", run_files[0], "remove", "lab-2").out == "voted for: remove lab-2\n"
     assert keystore.load_proposals(directory(run_files[0], "lab-0")) == (Remove("lab-2"),)
-    torchbft(command, run_files[0], "remove", "No Name").assert_error(
+    torchbft("members", run_files[0], "remove", "No Name").assert_error(
         "invalid-peer-name", "No Name"
     )
 

@@ -10,12 +10,12 @@ import pytest
 from msgspec.structs import replace
 
 from run_directories import make_spec
-from torchbft.cli.member_files import to_toml
 from torchbft.primitives.faults import FaultModel, Threshold
 from torchbft.primitives.incentives import Stake
 from torchbft.primitives.runspec import Data, RunSpec, dump_run, new_member
 from torchbft.primitives.telemetry import MemberStanding
 from torchbft.runfile.runnable import run_warnings
+from torchbft.signing.member_files import to_toml
 from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.peer_keys import PeerKeys
 

@@ -5,15 +5,15 @@ import copy
 import pytest
 from msgspec.structs import replace
 
-from torchbft.cli import plain_settings as module
-from torchbft.cli.plain_settings import format_rows, plain_settings
-from torchbft.cli.run_summary import signed_settings
 from torchbft.primitives.chain_settings import Chain
 from torchbft.primitives.incentives import Credit, Stake
 from torchbft.primitives.rl import Rl
 from torchbft.primitives.runspec import Audit, Gossip, Metrics, Parent, Storage, Training
 from torchbft.primitives.screening import Screening
 from torchbft.runfile.new_run import serving_run
+from torchbft.signing import plain_settings as module
+from torchbft.signing.changes import signed_settings
+from torchbft.signing.plain_settings import format_rows, plain_settings
 from torchbft.sim.round.harness import simulated_run
 
 PLAIN = simulated_run("abcd", rounds=7, version=4)

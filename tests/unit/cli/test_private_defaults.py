@@ -31,9 +31,8 @@ def new_run(tmp_path, torchbft):
     ("options", "rule", "excuses_dilution"),
     [
         ("--samples 100", DEFAULT_RULE, False),
-        ("--samples 100 --preset diverse", PRIVATE_RULE, True),
+        (f"--samples 100 --rule {PRIVATE_RULE}", PRIVATE_RULE, False),
         ("--private", PRIVATE_RULE, True),
-        ("--private --preset diverse", PRIVATE_RULE, True),
         ("--private --topology ring", PRIVATE_RULE, True),
         (f"--private --rule {DEFAULT_RULE}", DEFAULT_RULE, True),
         ("--private --codec sparseloco", "norm_clipping+mean", True),

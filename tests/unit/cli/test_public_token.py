@@ -8,15 +8,18 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from torchbft.cli.invitation import application, enrolment
 from torchbft.cli.join import _how_to_return
-from torchbft.cli.stake import own_claim
+from torchbft.features.credit.ledger import grants, staking
+from torchbft.features.credit.ledger.claims import Seat, sign_claim
+from torchbft.features.credit.ledger.statements import PublishToken, SeatRequest
+from torchbft.features.credit.node import stake as stake_service
+from torchbft.features.credit.node.stake import StakeService
+from torchbft.features.credit.simulator.part import application_of
+from torchbft.features.credit.storage import end_order, load_orders
 from torchbft.net import admission
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.metering import Meter
 from torchbft.net.ports import free_ports
-from torchbft.node.features import stake as stake_service
-from torchbft.node.features.stake import StakeService
 from torchbft.node.invitations.handler import Query
 from torchbft.node.invitations.service import InvitationService
 from torchbft.node.invitations.token import parse_token
@@ -26,17 +29,14 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.incentives import PUBLIC_STAKE
 from torchbft.primitives.runspec import Audit, Data, dump_run, load_run, new_member
 from torchbft.primitives.telemetry import MemberStanding
-from torchbft.protocols.round.features.credit import grants, staking
-from torchbft.protocols.round.features.credit.claims import Seat, sign_claim
-from torchbft.protocols.round.features.credit.statements import PublishToken, SeatRequest
 from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.protocols.round.ledger.membership.succession import next_members, pending_changes
 from torchbft.protocols.round.ledger.state import GenesisConfig, genesis_state
 from torchbft.runfile.new_run import RunSettings
-from torchbft.sim.round.features.credit import application_of
+from torchbft.signing.claims import own_claim
+from torchbft.signing.invitation import application, enrolment
 from torchbft.sim.round.harness import identity_of
 from torchbft.storage.peer_keys import PeerKeys
-from torchbft.storage.stake_orders import end_order, load_orders
 
 NAMES = "abcd"
 

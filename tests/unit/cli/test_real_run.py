@@ -10,13 +10,13 @@ import pytest
 from torchbft.cli import up_script
 from torchbft.cli.main import main
 from torchbft.cli.planning import JobOptions
-from torchbft.cli.run_summary import changed_settings
 from torchbft.cli.up_real_run import RealRun
 from torchbft.local.scripts.timing import StepCost
 from torchbft.local.swarm import SwarmPlan, create_script_run
 from torchbft.primitives.runspec import Data, load_run
 from torchbft.runfile.planner.codecs import FIFTHS
 from torchbft.runfile.planner.optimizers import MUON
+from torchbft.signing.changes import changed_settings
 
 JOB = "--parameters 1M --step-time 0.01 --link 20"
 

@@ -13,24 +13,25 @@ from safetensors.torch import load_file
 
 from checks import raises
 from run_directories import VERIFIED, SimulatedRun
-from torchbft.cli.continuation import proposal
-from torchbft.cli.continuation.handover import hand_over
-from torchbft.cli.continuation.proposal import check_offer, describe, propose
 from torchbft.cli.main import main
-from torchbft.cli.round_choice import RoundChoice
+from torchbft.features.metrics.interface import signed
 from torchbft.net.ports import free_ports
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Metrics, dump_run, load_run, new_member
 from torchbft.primitives.screening import Screening
 from torchbft.primitives.site_metrics import CountedSites, SiteReport
-from torchbft.protocols.round.features.metrics.messages import signed
-from torchbft.pytorch.pinning.weights import pin_parent_state
 from torchbft.pytorch.round.script.privacy import PrivacyLedger
 from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.pytorch.weights_pin import pin_parent_state
 from torchbft.report.html import render
 from torchbft.report.run_view import load_run_view
 from torchbft.runfile.continuation import child_of, with_settings
+from torchbft.signing.continuation import proposal
+from torchbft.signing.continuation.handover import hand_over
+from torchbft.signing.continuation.proposal import check_offer, describe, propose
+from torchbft.signing.round_choice import RoundChoice
 from torchbft.storage.metrics_file import METRICS_FILE, append_record
 from torchbft.storage.peer_keys import WEIGHTS_FILE, PeerKeys
 from torchbft.storage.run_archive import archive_previous_run
@@ -55,8 +56,8 @@ class RunOnFreePorts(SimulatedRun):
 
 
 @pytest.fixture(scope="module")
-def finished():
-    run = RunOnFreePorts(len(LOSSES))
+def finished(request):
+    run = RunOnFreePorts(len(LOSSES), version=getattr(request, "param", LATEST_VERSION))
     run.run()
     return run
 
@@ -140,8 +141,18 @@ def test_a_round_whose_updates_were_altered_is_not_exported(place, command):
         data = path.read_bytes()
         path.write_bytes(data[:-40] + bytes(40))
     assert "round-not-kept" in command("export", place, "--round", 1, code=4)[1]
-    result, err = command("export", place, "--best", "--json")
-    assert (result["round"], "was not kept" in err) == (3, True)
+    err = command("export", place, "--best", code=4)[1]
+    assert "round-not-kept" in err
+    assert "--round 2" in err, "the best one that is kept"
+    assert not (place / "export").exists()
+
+
+def test_the_direction_of_a_doubtful_metric_is_asked_for(place, command):
+    for number, value in enumerate([0.2, 0.9, 0.5]):
+        append_record(place / "peers/peer-a", SiteReport(number, "peer-a", {"top1": value}))
+    export = "export", place, "--name", "peer-a", "--best", "--metric"
+    assert "unknown-direction" in command(*export, "top1", code=2)[1]
+    assert command(*export, "max:top1", "--json")[0]["round"] == 2
 
 
 def test_keep_changes_the_metric_of_the_best_round(place, command):
@@ -176,6 +187,7 @@ def test_the_views_show_every_site_and_keep_names_as_text(place, finished, comma
     assert "<script>[red]" not in page
 
 
+@pytest.mark.parametrize("finished", [1], indirect=True)
 def test_a_version_1_run_cannot_be_stopped_by_vote(place, command):
     assert "stop-unsupported" in command("stop", place / "run.toml", "--name", "peer-a", code=2)[1]
 

@@ -13,7 +13,6 @@ import torch
 from msgspec.structs import replace
 
 from checks import raises
-from torchbft.cli.admit import with_member
 from torchbft.cli.join import _WaitReporter
 from torchbft.net.ports import free_ports
 from torchbft.primitives.errors import ConfigError
@@ -26,6 +25,7 @@ from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import build_model, load_task
 from torchbft.report.run_view import PeerView, RunView
 from torchbft.runfile import runnable
+from torchbft.signing.member_entry import with_member
 from torchbft.storage.peer_keys import PeerKeys
 from torchbft.tensors import aggregation
 from torchbft.tensors.pipeline import UpdatePipeline

@@ -6,13 +6,13 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import fields, replace
 
-from torchbft.cli.invitation.enrolment import is_confirmed
-from torchbft.cli.plain_settings import format_rows
-from torchbft.cli.signing_summary import signing_summary
 from torchbft.primitives.chain_settings import Chain
 from torchbft.primitives.runspec import Audit, Data, Gossip
 from torchbft.pytorch.solo import local_run
 from torchbft.runfile.new_run import RunSettings, serving_run
+from torchbft.signing.plain_settings import format_rows
+from torchbft.signing.prompts import is_confirmed
+from torchbft.signing.summary import signing_summary
 
 MEMBERS = local_run(4).members
 

@@ -11,14 +11,14 @@ from checks import raises
 from credit_runs import NAMES, staked_run
 from torchbft.cli import stake as command
 from torchbft.cli.main import main
-from torchbft.cli.stake import own_claim
+from torchbft.features.credit.ledger.claims import is_signed
+from torchbft.features.credit.ledger.records import SeatClaim
+from torchbft.features.credit.storage import end_order, load_orders, order_result, save_order
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.incentives import Stake
 from torchbft.primitives.runspec import Audit, Task, dump_run, load_run, parse_run
 from torchbft.primitives.wire import decode
-from torchbft.protocols.round.features.credit.claims import is_signed
-from torchbft.protocols.round.features.credit.records import SeatClaim
-from torchbft.storage.stake_orders import end_order, load_orders, order_result, save_order
+from torchbft.signing.claims import own_claim
 
 ADDRESSES = {name: "0x" + (name.encode() * 20).hex() for name in NAMES}
 

@@ -26,7 +26,7 @@ from torchbft.net.ports import free_ports
 from torchbft.node.admin import pop_void_request
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Task, dump_run, load_run
-from torchbft.primitives.telemetry import Evaluated, Notice, RoundEnded, TraceWriter
+from torchbft.primitives.telemetry import VOTED_OUT, Evaluated, Notice, RoundEnded, TraceWriter
 from torchbft.pytorch.links.base import RunOver
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.tasks import get_task
@@ -119,7 +119,21 @@ def test_join_trains_to_the_end_and_prints_the_root(
     assert again.out == f"finished; model root {ran.data['root'][:16]}…\n", "the same model again"
 
 
-def test_join_exits_with_3_and_the_reason_if_the_run_halts(
+@pytest.mark.parametrize(
+    ("status", "reason", "cause", "code"),
+    [
+        ("halted", "no quorum", "", 3),
+        ("halted", "the disk is full", "storage", 4),
+        ("stopped", "the node has exited", "node-exited", 1),
+        ("stopped", "received SIGTERM", "", 130),
+        ("stopped", VOTED_OUT, "", 3),
+    ],
+)
+def test_join_prints_its_result_and_fails_if_the_run_does_not_finish(
+    status: Any,
+    reason: str,
+    cause: str,
+    code: int,
     torchbft: Torchbft,
     solo: Callable[..., Path],
     task: str,
@@ -127,12 +141,15 @@ def test_join_exits_with_3_and_the_reason_if_the_run_halts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     file = solo()
-    state = SimpleNamespace(root=lambda: bytes(32))
-    over = RunOver("halted", "no quorum", state)  # type: ignore[arg-type]
-    monkeypatch.setattr("torchbft.pytorch.train.train_with", lambda *args, **options: over)
-    ran = torchbft("join", file, "--task", task)
-    assert ran.code == 3
-    assert ran.out.startswith("halted: no quorum; model root 0000")
+    monkeypatch.setattr(
+        SoloNode,
+        "next_round",
+        lambda link: RunOver(status, reason, link.swarm._rounds.state, cause),
+    )
+    ran = torchbft("join", file, "--task", task, "--json")
+    assert ran.code == code
+    root = load_run(file).task.start_root
+    assert ran.data == {"name": "lab-0", "status": status, "reason": reason, "root": root}
 
 
 def test_join_rejects_a_non_member(

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from torchbft.node.model_store import START
 from torchbft.primitives.runspec import load_run
 from torchbft.primitives.telemetry import RoundEnded, RunStarted, TraceWriter
 from torchbft.report.run_view import RunFollower
 from torchbft.storage.run_archive import archive_previous_run
+from torchbft.tensors.files.state_file import START_FILE
 from torchbft.tensors.state import AgreedState
 
 Torchbft = Callable[..., Any]
@@ -175,20 +175,17 @@ def test_export_and_verify_give_a_root_the_same_round(torchbft: Torchbft, copied
     assert torchbft("export", copied, "--force", "--json").data["round"] == 3, "a released key"
 
 
-def test_verify_says_so_if_there_is_no_model(torchbft: Torchbft, copied: Path) -> None:
+def test_a_model_without_a_checkpoint_is_rebuilt(torchbft: Torchbft, copied: Path) -> None:
     for path in copied.glob("peers/*/checkpoints/*.safetensors"):
         path.unlink()
-    ran = torchbft("verify", copied)
-    assert ran.code == 0
-    assert ran.out.startswith("verified the ledger only: ")
-    assert "no model was checked" in ran.out
-    data = torchbft("verify", copied, "--json").data
-    assert (data["ledger_verified"], data["model"], data["signed_round"]) == (True, None, 2)
+    ran = torchbft("verify", copied, "--json")
+    assert (ran.code, ran.data["model"], ran.data["signed_round"]) == (0, None, 2)
+    assert torchbft("export", copied, "--json").data["root"] == ran.data["signed_root"]
 
 
 def test_verify_never_names_a_checkpoint_that_failed(torchbft: Torchbft, copied: Path) -> None:
     (path,) = copied.glob("peers/peer-a/checkpoints/*.safetensors")
-    path.write_bytes((copied / "peers" / "peer-a" / START).read_bytes())
+    path.write_bytes((copied / "peers" / "peer-a" / START_FILE).read_bytes())
     data = torchbft("verify", copied, "--json").data
     assert (data["ledger_verified"], data["model"]["member"]) == (False, "peer-b")
     assert data["checked"]["saved states"] == 3

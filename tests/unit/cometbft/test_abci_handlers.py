@@ -14,8 +14,8 @@ from round_world import World
 from torchbft.cometbft.abci import handlers
 from torchbft.cometbft.abci.handlers import DUPLICATE_VOTE
 from torchbft.cometbft.proto import abci_pb2 as pb
+from torchbft.cometbft.protocol.messages import address_of
 from torchbft.primitives.abci import FinalizeResult, Misbehaviour, TxResult, ValidatorUpdate
-from torchbft.protocols.cometbft.messages import address_of
 from torchbft.protocols.peer import CommitBlock, SnapshotRestored
 
 FOREVER = 10.0 * LIMIT

@@ -17,6 +17,7 @@ from torchbft.cometbft.adapter import CometBftAdapter
 from torchbft.cometbft.proto import abci_pb2 as pb
 from torchbft.cometbft.rpc.client import RpcError, SubmitResult
 from torchbft.primitives.errors import ConfigError, DecodeError, TorchbftError
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.ids import Height
 from torchbft.primitives.screening import Screening
 from torchbft.protocols.pbft.messages import decode_finalized
@@ -257,7 +258,7 @@ def test_the_chain_log_is_extended_immediately_when_a_round_is_decided(
     run_adapter(scenario)
 
 
-@pytest.mark.parametrize("version", [4, 5, 6])
+@pytest.mark.parametrize("version", [4, 5, LATEST_VERSION])
 def test_the_block_that_ends_screening_is_logged_without_delay(tmp_path, version):
     run = replace(simulated_run("abcd", rounds=1, version=version), screening=Screening())
     simulation = RoundHarness(run)

@@ -10,8 +10,8 @@ import pytest
 from checks import raises
 from torchbft.cometbft import binary
 from torchbft.cometbft.binary import COMETBFT_VERSION, MODULE, find_binary, read_main_module
+from torchbft.cometbft.protocol.varint import encode_varint
 from torchbft.primitives.errors import ConfigError
-from torchbft.protocols.cometbft.varint import encode_varint
 
 ROOT = Path(__file__).resolve().parents[3]
 UNREADABLE = "cometbft-unreadable"

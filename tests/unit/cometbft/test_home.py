@@ -24,9 +24,8 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Ledger, connection_key, parse_run
 from torchbft.primitives.runspec import dump_run as dump
-from torchbft.primitives.wire import decode
 from torchbft.protocols.peer import create_application
-from torchbft.protocols.round.ledger.state import MAX_GENESIS_BYTES, GenesisConfig
+from torchbft.protocols.round.ledger.state import decode_genesis
 
 SOCKETS = SocketPaths("/s/abci", "/s/signer", "/s/rpc")
 ME = NAMES[0]
@@ -63,9 +62,7 @@ def test_genesis_names_the_run_and_its_validators() -> None:
     powers = {v["name"]: v["power"] for v in document["validators"]}
     assert powers == {"peer-a": "30", "peer-c": "10", "peer-d": "10"}
     assert document["validators"][0]["address"] == genesis.validator_address(VOTING[ME].public)
-    held = decode(
-        bytes.fromhex(document["app_state"]["genesis"]), GenesisConfig, limit=MAX_GENESIS_BYTES
-    )
+    held = decode_genesis(bytes.fromhex(document["app_state"]["genesis"]))
     assert held == create_application(run).state.genesis
 
 

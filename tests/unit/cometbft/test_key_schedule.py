@@ -14,10 +14,10 @@ from torchbft.cometbft.privval.key_schedule import SCHEDULE_FILE, KeySchedule
 from torchbft.cometbft.privval.sign_state import SignState, state_path
 from torchbft.cometbft.privval.signer import PRECOMMIT, PREVOTE
 from torchbft.cometbft.proto import privval_pb2 as pb
+from torchbft.cometbft.protocol.messages import address_of
 from torchbft.primitives.abci import ValidatorUpdate
 from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.primitives.keys import SigningKey
-from torchbft.protocols.cometbft.messages import address_of
 from torchbft.storage import fsync as durable
 
 FIRST = VOTING[NAMES[0]]

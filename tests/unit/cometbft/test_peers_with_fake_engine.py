@@ -10,9 +10,9 @@ import pytest
 
 from fake_engine import LiveChain, LiveEngine, Node
 from node_swarm import PATIENT, TIMING, LocalSwarm, run_swarm
+from torchbft.cometbft import node as cometbft
+from torchbft.cometbft.node import APPLICATION_FILE
 from torchbft.node import shutdown
-from torchbft.node.consensus import cometbft
-from torchbft.node.consensus.cometbft import APPLICATION_FILE
 from torchbft.node.driver import PeerHost
 from torchbft.node.exits import EXIT_FAILED, EXIT_HALTED
 from torchbft.primitives import telemetry

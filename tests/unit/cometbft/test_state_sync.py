@@ -18,6 +18,7 @@ from fake_engine import until
 from torchbft.cometbft.address_book import AddressBook
 from torchbft.cometbft.config import StateSyncConfig, build_config
 from torchbft.cometbft.home import BLOCK_STORE, CometBftHome
+from torchbft.cometbft.protocol.hashes import header_hash
 from torchbft.cometbft.rpc.client import RpcError
 from torchbft.cometbft.rpc.responses import parse_signed_header
 from torchbft.cometbft.sync import state_sync
@@ -30,7 +31,6 @@ from torchbft.cometbft.sync.state_sync import (
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.trusted_head import TrustedHead, parse_head
-from torchbft.protocols.cometbft.hashes import header_hash
 from torchbft.sim.round.harness import simulated_run
 
 ME, B, C, D = NAMES

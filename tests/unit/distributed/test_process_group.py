@@ -23,7 +23,8 @@ from torchbft.distributed.allreduce.availability import NOT_FINITE, OTHER_OPERAT
 from torchbft.distributed.allreduce.messages import CallSpec
 from torchbft.distributed.allreduce.peer import CollectiveTimeouts
 from torchbft.distributed.callers import Purpose
-from torchbft.distributed.process_group import GroupOptions, ProcessGroupBFT, replicated_sum
+from torchbft.distributed.collective_calls import RULE
+from torchbft.distributed.process_group import GroupOptions, ProcessGroupBFT
 from torchbft.distributed.work import Work
 from torchbft.inference.redundancy.members import OTHER_REQUEST
 from torchbft.inference.redundant import vote_among_ranks
@@ -94,7 +95,7 @@ def test_asking_for_a_robust_result_applies_the_rule(
         group.allreduce([second], op).wait()
         return [first, second]
 
-    expected = torchbft.robust.get(process_group.RULE)(torch.stack(all_inputs(15)), 1) * scale
+    expected = torchbft.robust.get(RULE)(torch.stack(all_inputs(15)), 1) * scale
     for found in each(act):
         torch.testing.assert_close(found, [expected] * 2)
 
@@ -409,16 +410,6 @@ def test_a_call_fails_if_more_than_f_ranks_are_unreachable() -> None:
     assert "2, 3" in str(caught.value)
     for group in groups:
         group.shutdown()
-
-
-def test_replicated_sum_is_exact_and_names_the_byzantine_rank(each: Each) -> None:
-    def act(group: ProcessGroupBFT) -> tuple[Tensor, process_group.Result]:
-        error = int(group.rank() == 3)
-        return replicated_sum(lambda part: torch.tensor([10**part + error]), 3, group)
-
-    for total, result in each(act):
-        assert total.tolist() == [111]
-        assert set(result.excluded) == {3}
 
 
 def test_unsupported_operations_and_groups_are_rejected(each: Each) -> None:

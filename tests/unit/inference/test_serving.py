@@ -106,8 +106,8 @@ def start_server(
     model: Any = SimpleNamespace(config=None)
     encoder, jobs, stopped = TextEncoder(model, tokenize), RequestQueue(), threading.Event()
     encoder.width = 2
-    served, is_local = Served(model, encoder, LETTERS), access.pop("is_local", False)
-    app = InferenceApp(Offering("org/tiny", served, peers, is_local=is_local), jobs, **access)
+    served = Served(model, encoder, LETTERS)
+    app = InferenceApp(Offering("org/tiny", served, peers), jobs, **access)
     server = stack.enter_context(closing(asgi.BackgroundServer(app, "127.0.0.1", 0)))
 
     def answer() -> None:
@@ -226,19 +226,16 @@ def test_a_parameter_that_cannot_be_honoured_is_rejected(
     assert post.error(COMPLETIONS, valid | fields) == (status, code)
 
 
-def test_a_released_route_of_a_local_model_answers_for_another_name_with_a_warning(
-    start: Callable[..., Client], post: Client, caplog: pytest.LogCaptureFixture
-) -> None:
-    local = start(is_local=True)
-    bodies = {EMBEDDINGS: {"input": "a"}, COMPLETIONS: {"prompt": "a", "max_tokens": 1}}
+def test_every_route_rejects_another_models_name(post: Client) -> None:
+    bodies = {
+        EMBEDDINGS: {"input": "a"},
+        COMPLETIONS: {"prompt": "a", "max_tokens": 1},
+        CHAT: {"messages": [{"role": "user", "content": "a"}]},
+    }
     for path, body in bodies.items():
-        status, answer = local(path, body | {"model": "m"})
-        assert (status, answer["model"], "warning" in answer) == (200, "org/tiny", True)
-        assert "warning" not in local(path, body | {"model": "tiny"})[1]
         assert post.error(path, body | {"model": "m"}) == (404, "model_not_found")
-    assert len(caplog.records) == 1
-    chat = {"messages": [{"role": "user", "content": "a"}], "model": "m"}
-    assert local.error(CHAT, chat) == local.error(f"{MODELS}/m") == (404, "model_not_found")
+    assert post.error(f"{MODELS}/m") == (404, "model_not_found")
+    assert post(EMBEDDINGS, {"input": "a", "model": "tiny"})[0] == 200
 
 
 def test_three_peers_do_not_claim_to_check(start: Callable[..., Client]) -> None:

@@ -40,7 +40,7 @@ class Node(ScriptedNode):
         outcome = super().outcome(round)
         if round == self.jump:
             step = outcome.state.inner_step + 2 * STEPS
-            self.swarm._state = dataclasses.replace(outcome.state, inner_step=step)
+            self.swarm._rounds.state = dataclasses.replace(outcome.state, inner_step=step)
         return outcome
 
 

@@ -36,10 +36,12 @@ from framework_members import (
     with_trainer,
 )
 from thinning import further
+from torchbft.errors import UnfinishedError
 from torchbft.integrations.huggingface import SwarmCallback
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import Aggregation, Metrics
 from torchbft.pytorch import session
+from torchbft.pytorch.links.base import RunOver
 from torchbft.pytorch.solo import SoloNode
 from torchbft.tensors.compression.presets import with_codec_preset
 
@@ -318,3 +320,17 @@ def test_every_evaluation_is_shared_before_the_link_closes(train, names):
     assert calls == [*range(run.training.rounds), "leave"]
     last = member.callback.swarm.site_metrics()
     assert (last.summary.keys(), last.samples) == (names, {"peer-00": len(SAMPLES)})
+
+
+@frameworks
+def test_a_run_that_halts_raises_with_the_agreed_model_loaded(train: Train) -> None:
+    member = FrameworkMember()
+    link = member.options["link"]
+    outcome = link.outcome
+    link.outcome = lambda n: (
+        RunOver("halted", "no quorum", link.swarm._rounds.state) if n else outcome(n)
+    )
+    with raises(UnfinishedError, "halted") as caught:
+        train(member)
+    assert caught.value.over.state.inner_step == STEPS
+    assert member.holds_agreed_model()

@@ -18,7 +18,7 @@ from torchbft.primitives import formats
 from torchbft.primitives.configuration import ACCEPT_VARIABLE, load_configuration
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.export.configuration import _of_files, save_configuration
-from torchbft.pytorch.export.model_config import ModelConfig
+from torchbft.pytorch.export.saved_form import ModelConfig
 from torchbft.pytorch.solo import local_run
 from torchbft.storage.run_archive import archive_previous_run
 from torchbft.verify.run import verify
@@ -119,7 +119,7 @@ def test_a_restart_an_export_and_verify_hold_to_the_signed_configuration(tmp_pat
     train(adapted(), stop=2)
     assert verify(tmp_path).checked["signed model configurations"] == 1
     capsys.readouterr()
-    assert main(["export", "--out", "right"]) == 0
+    assert main(["export", "--round", "0", "--out", "right"]) == 0
     assert "setting" not in capsys.readouterr().err
     assert json.loads((tmp_path / "right/adapter_config.json").read_text())["lora_alpha"] == 16
 
@@ -128,14 +128,14 @@ def test_a_restart_an_export_and_verify_hold_to_the_signed_configuration(tmp_pat
     stored.write_text(json.dumps(json.loads(right) | {"module": "base_model."}))
     assert "signed model configurations" not in verify(tmp_path).checked
     stored.write_text(right.replace("lora_alpha", "misspelled"))
-    assert main(["export", "--out", "lacking"]) != 0
-    assert main(["export", "--out", "lacking", "--trust-config"]) == 0
+    assert main(["export", "--round", "0", "--out", "lacking"]) != 0
+    assert main(["export", "--round", "0", "--out", "lacking", "--trust-config"]) == 0
     assert "signed as 16" in capsys.readouterr().err
 
     with raises(ConfigError, "configuration-differs"):
         train(adapted(lora_alpha=64))
     assert [problem.code for problem in verify(tmp_path).problems] == ["configuration-differs"]
-    assert main(["export", "--out", "wrong"]) != 0
+    assert main(["export", "--round", "0", "--out", "wrong"]) != 0
     assert not (tmp_path / "wrong").exists()
 
 

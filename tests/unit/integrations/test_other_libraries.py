@@ -1,5 +1,8 @@
 """Scripts with Opacus, timm and torchdata train as they do alone, also across a restart."""
 
+from contextlib import nullcontext
+from functools import partial
+
 import pytest
 import torch
 from msgspec.structs import replace
@@ -11,8 +14,11 @@ from checks import raises
 from judging_node import JudgingNode
 from plain_member import classification_loss as loss
 from plain_member import take_step
-from torchbft.primitives.errors import ConfigError, MisuseError, StorageError
+from torchbft.cli.main import main
+from torchbft.net.ports import free_ports
+from torchbft.primitives.errors import ConfigError, MisuseError, StorageError, UnfinishedError
 from torchbft.primitives.screening import Screening
+from torchbft.primitives.site_lists import load_lists
 from torchbft.pytorch.round.script import privacy, secret_generators
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.train import train_with
@@ -58,6 +64,32 @@ def made_private(sampling=None, **options):
 
 def counted(engine):
     return sum(steps for *_, steps in engine.accountant.history)
+
+
+def test_a_void_round_does_not_lengthen_a_private_members_epochs(tmp_path):
+    engine, model, optimizer, loader = made_private()
+    node = SoloNode(RUN, void=[1])
+    swarm = torchbft.Swarm(RUN, node, model, [optimizer], private=True, folder=tmp_path)
+    with raises(UnfinishedError, "too-few-epochs"), swarm:
+        for _ in range(ROUNDS * STEPS // len(loader)):
+            for batch in swarm.epoch(loader):
+                take_step(model, optimizer, batch)
+    assert counted(engine) == ROUNDS * STEPS
+
+
+@pytest.mark.parametrize("is_poisson", [True, False])
+def test_a_wrapped_loader_is_private_if_it_reads_the_poisson_loader(is_poisson, tmp_path):
+    class Wrapped:
+        def __iter__(self):
+            return iter(loader if is_poisson else DataLoader(DATA, BATCH))
+
+    _, model, optimizer, loader = made_private()
+    swarm = torchbft.Swarm(RUN, SoloNode(RUN), model, [optimizer], private=True, folder=tmp_path)
+    with nullcontext() if is_poisson else raises(MisuseError, "sampling-not-private"):
+        while not swarm.over:
+            for batch in swarm.epoch(Wrapped()):
+                take_step(model, optimizer, batch)
+    assert swarm.state.inner_step == is_poisson * ROUNDS * STEPS
 
 
 def train_privately(folder, node, crash=None, run=RUN, prepare=lambda swarm: None):
@@ -149,19 +181,30 @@ def test_no_noise_and_no_batch_repeats_with_the_same_script_and_keys(
     assert (len({x.numpy().tobytes() for x in drawn}) == len(drawn)) == is_secret
 
 
-@pytest.mark.parametrize("is_visible", [True, False])
-def test_a_step_loops_sampler_is_found_or_the_script_is_warned(is_visible, caplog):
+@pytest.mark.parametrize("sampler", ["used", "hidden", "unused"])
+def test_a_step_loop_sends_an_update_only_if_its_sampler_drew_the_batches(sampler):
     def parts():
         _, model, optimizer, loader = made_private(torch.Generator())
-        return model, optimizer, {"train": loader} if is_visible else {}, lambda: loader
+        return model, optimizer, {} if sampler == "hidden" else {"train": loader}, lambda: loader
 
     model, optimizer, loaders, hidden = parts()
-    with torchbft.join(RUN, model, optimizer, link=SoloNode(RUN), private=True) as swarm:
-        for batch in loaders.get("train") or hidden():
+    read = (lambda: DataLoader(DATA, BATCH)) if sampler == "unused" else hidden
+    node = SoloNode(RUN)
+    expected = nullcontext() if sampler == "used" else raises(MisuseError, "sampling-not-private")
+    with expected, torchbft.join(RUN, model, optimizer, link=node, private=True) as swarm:
+        for batch in read():
             take_step(model, optimizer, batch)
             swarm.step()
-    is_public = type(hidden().batch_sampler.generator) is torch.Generator
-    assert is_public == ("Poisson" in caplog.text) == (not is_visible)
+    assert bool(node.swarm.payloads) == (sampler == "used")
+    assert bool(loaders) == (sampler != "hidden")
+
+
+@pytest.mark.parametrize("source", [DATA, DataLoader(DATA, BATCH)], ids=["dataset", "loader"])
+def test_other_batches_than_the_poisson_samplers_are_rejected(source):
+    _, model, optimizer, _ = made_private()
+    swarm = torchbft.join(RUN, model, optimizer, link=SoloNode(RUN), private=True)
+    with raises(MisuseError, "sampling-not-private"):
+        swarm.batches(source)
 
 
 def test_a_generator_that_cannot_be_seeded_is_rejected():
@@ -213,14 +256,42 @@ def test_a_step_that_is_split_to_save_memory_counts_once(loop):
     assert counted(engine) == ROUNDS * STEPS
 
 
-@pytest.mark.parametrize("has_prior", [False, True])
-def test_a_private_member_is_warned_that_its_class_counts_have_no_noise(has_prior, caplog):
-    _, model, optimizer, _ = made_private()
-    if has_prior:
-        torchbft.ClassPrior(model, DATA.tensors[1])
-    with torchbft.join(RUN, model, optimizer, link=SoloNode(RUN), private=True) as swarm:
-        swarm.begin()
-    assert ("ClassPrior" in caplog.text) == has_prior
+@pytest.mark.parametrize("public", [False, True])
+@pytest.mark.parametrize("step", [0, 1], ids=["before the loop", "within a round"])
+def test_a_private_member_has_a_class_prior_only_of_public_labels(public, step):
+    _, model, optimizer, loader = made_private()
+    add_prior = partial(torchbft.ClassPrior, model, DATA.tensors[1], public=public)
+    if step == 0:
+        add_prior()
+    swarm = torchbft.join(RUN, model, optimizer, link=(node := SoloNode(RUN)), private=True)
+    with nullcontext() if public else raises(MisuseError, "prior-not-private"):
+        for count, batch in enumerate(swarm.batches(loader), 1):
+            if count == step:
+                add_prior()
+            take_step(model, optimizer, batch)
+    assert bool(node.swarm.payloads) == public
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_a_private_member_announces_no_class_names(is_private, tmp_path, monkeypatch):
+    monkeypatch.setattr(DATA, "classes", ["flu", "tuberculosis"], raising=False)
+    _, model, optimizer, loader = made_private()
+    if not is_private:
+        optimizer = torch.optim.SGD((model := Classifier()).parameters(), 0.1)
+    node = SoloNode(RUN)
+    node.compares_setup = True
+    with torchbft.Swarm(RUN, node, model, [optimizer], private=True, folder=tmp_path) as swarm:
+        take_step(model, optimizer, next(swarm.batches(loader)))
+    assert bool(load_lists(tmp_path)) == (not is_private)
+
+
+def test_a_private_optimizer_needs_an_accountant():
+    engine, model, optimizer, _ = made_private()
+    optimizer.attach_step_hook(None)
+    with raises(ConfigError, "accountant-missing"):
+        torchbft.join(RUN, model, optimizer, link=SoloNode(RUN), private=True)
+    keep = {"accountant": engine.accountant}
+    torchbft.join(RUN, model, optimizer, link=SoloNode(RUN), private=True, keep=keep).leave()
 
 
 def test_joining_before_the_optimizer_is_private_sends_nothing():
@@ -233,22 +304,42 @@ def test_joining_before_the_optimizer_is_private_sends_nothing():
     assert node.swarm.payloads == {}
 
 
-def test_an_older_checkpoint_a_lost_file_and_other_sampling_do_not_pass_silently(tmp_path, caplog):
+def test_an_older_checkpoint_does_not_rewind_the_accountant(tmp_path):
     state, _ = train_privately(tmp_path, SoloNode(RUN), crash=2)
-    engine, model, optimizer, _ = made_private()
+    engine, model, optimizer, loader = made_private()
     node = SoloNode(RUN, resume=state)
     swarm = torchbft.Swarm(RUN, node, model, [optimizer], private=True, folder=tmp_path)
     engine.accountant.history = []
-    assert "Poisson" not in caplog.text
-    for batch in swarm.batches(DataLoader(DATA, BATCH)):
+    for batch in swarm.batches(loader):
         assert swarm.model.total == 0
         take_step(model, optimizer, batch)
     assert counted(engine) == ROUNDS * STEPS
-    assert "Poisson" in caplog.text
 
-    (tmp_path / privacy.ACCOUNTANT_FILE).unlink()
-    train_privately(tmp_path, SoloNode(RUN, resume=state))
-    assert "leaves those rounds out" in caplog.text
+
+@pytest.mark.integration
+@pytest.mark.xdist_group("features")
+@pytest.mark.usefixtures("warm_children")
+def test_a_member_whose_updates_have_counted_does_not_start_its_accountant_over(
+    tmp_path, monkeypatch
+):
+    def train(stop, history=()):
+        engine, model, optimizer, loader = made_private()
+        engine.accountant.history = [*history]
+        with torchbft.join("run.toml", model, optimizer) as swarm:
+            for batch in swarm.batches(loader):
+                if swarm.round == stop:
+                    break
+                take_step(model, optimizer, batch)
+        return engine
+
+    monkeypatch.chdir(tmp_path)
+    init = f"init --name a --port {free_ports(1)[0]} --private --no-screening --rounds {ROUNDS}"
+    assert main([*init.split(), "--inner-steps", str(STEPS)]) == 0
+    spent = train(stop=2).accountant.history
+    (tmp_path / "peers/a" / privacy.ACCOUNTANT_FILE).unlink()
+    with raises(StorageError, "accountant-lost"):
+        train(stop=None)
+    assert counted(train(stop=None, history=spent)) == ROUNDS * STEPS
 
 
 def test_audits_and_an_optimizer_without_noise_conflict_with_privacy():

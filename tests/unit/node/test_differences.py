@@ -1,6 +1,7 @@
 """Members name what differs between them, disclose no name unasked, and cannot be misled."""
 
-from types import SimpleNamespace
+import sys
+from types import ModuleType, SimpleNamespace
 from unittest.mock import Mock
 
 import numpy as np
@@ -126,6 +127,22 @@ def test_lists_are_found_in_the_libraries_objects_and_through_wrappers():
     }
 
 
+def test_class_labels_are_found_at_any_depth():
+    import datasets
+
+    label = datasets.ClassLabel(names=["cat", "dog"])
+    features = datasets.Features({"objects": {"category": [label]}, "spans": [{"tags": [label]}]})
+    data = datasets.Dataset.from_dict({"objects": [], "spans": []}, features)
+    found = {each.key for each in found_lists(data) if each.kind == "classes"}
+    assert found == {"objects.category.names", "spans.tags.names"}
+
+
+def test_a_scripts_own_module_called_datasets_is_not_taken_for_the_library(monkeypatch):
+    monkeypatch.setitem(sys.modules, "datasets", ModuleType("datasets"))
+    own = type("Scans", (), {"__module__": "datasets.scans", "classes": ["cat", "dog"]})
+    assert [each.key for each in found_lists(own())] == ["classes"]
+
+
 def test_an_accepted_or_failing_attribute_is_not_compared(monkeypatch):
     class Failing:
         classes = property(lambda self: 1 / 0)
@@ -152,9 +169,41 @@ def test_a_declared_difference_stops_only_the_odd_member(sites, tmp_path):
     assert load_configuration(tmp_path / "d") == {"same: unit": '"mmol/L"'}  # for the ledger
 
 
-def test_what_was_only_found_stops_nobody(sites):
-    found = sites(**{name: {"data": dataset(columns=[name])} for name in "ab"})
-    assert dismissal(found.a, "b", f=0) is None
+@pytest.mark.parametrize(
+    ("attribute", "odd", "stops"),
+    [
+        ("classes", ["x", "z"], True),
+        ("classes", ["y", "x", "z"], True),
+        ("classes", ["x", "y"], False),
+        ("columns", ["y", "x", "z"], True),
+        ("columns", ["id", "z", "y", "x"], True),
+        ("columns", ["id", "x", "y", "z"], False),
+        ("columns", ["y", "z", "w"], True),
+        ("columns", ["x", "y", "w"], False),
+    ],
+)
+def test_names_in_other_places_stop_only_the_odd_member(sites, attribute, odd, stops):
+    usual = {"data": dataset(**{attribute: ["x", "y", "z"]})}
+    found = sites(a=usual, b=usual, c=usual, d={"data": dataset(**{attribute: odd})})
+    assert (dismissal(found.d, "abc") is not None) == stops
+    assert dismissal(found.a, "bcd") is None, "so one attacker stops nobody"
+
+
+@pytest.mark.parametrize(
+    ("attribute", "kind", "stops"),
+    [("classes", int, False), ("classes", str, True), ("classes_", int, True)],
+)
+def test_a_site_may_list_the_labels_that_it_has(sites, attribute, kind, stops):
+    usual, odd = ({"data": dataset(**{attribute: [*map(kind, x)]})} for x in ("012", "02"))
+    found = sites(a=usual, b=usual, c=usual, d=odd)
+    assert (dismissal(found.d, "abc") is not None) == stops
+
+
+def test_sites_with_their_own_heads_may_have_their_own_classes(sites):
+    found = sites(**{name: {"data": dataset(classes=[name])} for name in "ab"})
+    assert dismissal(found.a, "b", f=0) is not None
+    found.b._run = local_run(training={"local": ["head"]})
+    assert dismissal(found.b, "a", f=0) is None
 
 
 @pytest.mark.parametrize(

@@ -505,7 +505,7 @@ def test_a_trainer_with_a_different_model_is_rejected(
         swarm.up(A)
         await swarm.finished()
         await swarm.down(A)
-        monkeypatch.setattr(node_swarm, "initial_state", lambda: other)
+        monkeypatch.setattr(node_swarm, "initial_state", lambda version: other)
         swarm.up(A)
         assert await swarm.tasks.pop(A) == EXIT_FAILED
         await swarm.until(lambda: swarm.trainees[A].over is not None)  # read by another thread
@@ -615,7 +615,7 @@ def test_a_full_disk_stops_only_its_peer(
         elif where == "payload":
             monkeypatch.setattr(host._node.payloads, "put", fails)
         else:
-            monkeypatch.setattr(host._node.model._checkpoints, "save", fails)
+            monkeypatch.setattr(host._node.model.disk._checkpoints, "save", fails)
 
         def trace_fails(*_: object) -> None:
             raise full
@@ -734,7 +734,8 @@ def test_a_repeated_payload_is_kept_while_a_round_needs_it(
             held = host._node.payloads.roots()
             assert payload_root(update(1.0)) in held
             assert min(held.values()) >= 2, "payloads of early rounds are released"
-            assert len(list((tmp_path / A / "payloads").glob("[0-9]*/*"))) == 2 * 5 + 1
+        paths = (tmp_path / A / "payloads").glob("[0-9]*/*")
+        assert len({path.stat().st_ino for path in paths}) == 2 * 5 + 1, "repeats are hard links"
 
     swarm = LocalSwarm(tmp_path, rounds=5, timing=PATIENT)
     run_swarm(swarm, story)

@@ -1,6 +1,7 @@
 """Frozen tensors, fingerprints and shared memory, with real nodes and real training loops."""
 
 import threading
+from contextlib import suppress
 
 import msgspec
 import pytest
@@ -11,6 +12,7 @@ from torch.utils.data import TensorDataset
 import node_swarm
 import torchbft
 from node_swarm import LocalSwarm, run_swarm
+from torchbft.errors import UnfinishedError
 from torchbft.node import shutdown
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES
 from torchbft.primitives.runspec import Data, Task, dump_run
@@ -36,7 +38,7 @@ class FrozenRun:
 
     def __init__(self, directory, monkeypatch, timing=node_swarm.PATIENT, **fields):
         self.swarm = LocalSwarm(directory / "peers", rounds=4, timing=timing)
-        fields = {"version": 3, "task": Task(), "data": Data(samples=len(SAMPLES)), **fields}
+        fields = {"task": Task(), "data": Data(samples=len(SAMPLES)), **fields}
         run = msgspec.structs.replace(self.swarm.run, **fields)
         for name, keys in self.swarm.keys.items():
             run = run.signed(name, keys.identity)
@@ -56,11 +58,12 @@ class FrozenRun:
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         swarm = torchbft.join(self.swarm.run, model, optimizer, link=ProcessLink(endpoint))
         self.sessions[name] = swarm
-        for (x,) in swarm.batches(TensorDataset(self.samples[name])):
-            model[0].requires_grad_(swarm.round >= 2)
-            optimizer.zero_grad()
-            (model(x) - 1).square().mean().backward()
-            optimizer.step()
+        with suppress(UnfinishedError):  # the tests read ``over``
+            for (x,) in swarm.batches(TensorDataset(self.samples[name])):
+                model[0].requires_grad_(swarm.round >= 2)
+                optimizer.zero_grad()
+                (model(x) - 1).square().mean().backward()
+                optimizer.step()
         self.done.add(name)
 
     def run(self, *groups):
@@ -103,11 +106,12 @@ def test_a_member_that_missed_the_unfreezing_fetches_the_larger_state(tmp_path, 
 
 
 @pytest.mark.slow
-def test_a_member_with_different_frozen_weights_is_reported_and_halts(
+def test_a_member_with_different_frozen_weights_halts_after_round_0_before_version_6(
     tmp_path, monkeypatch, caplog
 ):
+    """Later, it is rejected before round 0; see ``test_start_agreement``."""
     timing = msgspec.structs.replace(node_swarm.TIMING, first_round=60.0, open_floor=2.0)
-    members = FrozenRun(tmp_path, monkeypatch, timing=timing)
+    members = FrozenRun(tmp_path, monkeypatch, timing=timing, version=5)
     members.models[D] = build(error=0.5)
 
     async def story(swarm):
@@ -126,7 +130,7 @@ def test_a_member_with_different_frozen_weights_is_reported_and_halts(
 
 @pytest.mark.slow
 def test_frozen_weights_that_differ_by_rounding_are_replaced(tmp_path, monkeypatch):
-    root = initial_state(build(), local_run(version=3)).root().hex()
+    root = initial_state(build(), local_run()).root().hex()
     members = FrozenRun(tmp_path, monkeypatch, task=Task(start_root=root))
     members.models[D] = build(error=1e-6)
     members.run()

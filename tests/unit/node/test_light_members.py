@@ -21,7 +21,7 @@ LIGHT = "peer-e"
 
 @cache
 def start():
-    return AgreedState.initial(nn.Linear(200, 100), version=3)
+    return AgreedState.initial(nn.Linear(200, 100))
 
 
 def payload(name, number):
@@ -35,7 +35,6 @@ def light_swarm(folder, **options):
     swarm = LocalSwarm(folder / "peers", count=5, **options)
     run = replace(
         swarm.run,
-        version=3,
         members=tuple(replace(x, validator=x.name != LIGHT) for x in swarm.run.members),
         aggregation=replace(swarm.run.aggregation, codec="int8", aggregate_bits=8),
         task=Task(start_root=start().root().hex()),

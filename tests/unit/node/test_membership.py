@@ -320,7 +320,7 @@ def test_a_replaced_key_loses_its_connections_while_its_node_still_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("torchbft.node.driver.is_voted_out", lambda *_: False)  # it stays
-    swarm = LocalSwarm(tmp_path, rounds=10_000, version=4)
+    swarm = LocalSwarm(tmp_path, rounds=10_000)
 
     async def scenario(swarm: LocalSwarm) -> None:
         for name in swarm.names:
@@ -338,7 +338,7 @@ def test_a_replaced_key_loses_its_connections_while_its_node_still_runs(
 
 
 def test_a_replaced_member_is_voted_out_but_its_successor_is_not(tmp_path: Path) -> None:
-    swarm = LocalSwarm(tmp_path, version=4)
+    swarm = LocalSwarm(tmp_path)
     old, state = swarm.run.member(D), genesis_state(GenesisConfig.from_run(swarm.run))
     shutil.rmtree(tmp_path / D)
     change = successor(swarm, D)
@@ -350,7 +350,7 @@ def test_a_replaced_member_is_voted_out_but_its_successor_is_not(tmp_path: Path)
 
 @pytest.mark.slow
 def test_one_member_moves_and_a_lost_one_is_replaced(tmp_path: Path) -> None:
-    swarm = LocalSwarm(tmp_path / "peers", rounds=10_000, version=4)
+    swarm = LocalSwarm(tmp_path / "peers", rounds=10_000)
     (tmp_path / "run.toml").write_text(dump_run(swarm.run))
     run_swarm(swarm, move_and_replace)
     verdict = verify(tmp_path)

@@ -10,10 +10,10 @@ import pytest
 import torch
 
 from checks import raises
-from torchbft.node.model_store import START
 from torchbft.node.replay_log import RoundInputs
 from torchbft.primitives.errors import HaltError, MisuseError, StorageError
 from torchbft.primitives.ids import PeerId, Round
+from torchbft.tensors.files.state_file import START_FILE
 from torchbft.tensors.state import AgreedState
 
 NAMES = ("peer-a", "peer-b", "peer-c", "peer-d")
@@ -83,14 +83,14 @@ def test_an_unreadable_checkpoint_is_skipped_and_reported(started: Any, damage: 
     restarted = started.restarted()
     assert restarted.model_store.resume()
     assert restarted.model_store.current().round == 1
-    assert [str(newest) in line for line in restarted.model_store.load_errors] == [True]
+    assert [str(newest) in line for line in restarted.model_store.disk.load_errors] == [True]
 
 
 def test_a_peer_with_only_unreadable_states_starts_fresh(started: Any) -> None:
-    (started.folder / START).write_bytes(b"rubbish")
+    (started.folder / START_FILE).write_bytes(b"rubbish")
     restarted = started.restarted()
     assert not restarted.model_store.resume()
-    assert len(restarted.model_store.load_errors) == 1
+    assert len(restarted.model_store.disk.load_errors) == 1
 
 
 def test_void_rounds_never_evict_the_last_agreed_model(started: Any) -> None:
@@ -106,7 +106,7 @@ def test_retention_keeps_the_newest_rounds(started: Any) -> None:
     for number in range(6):
         started.apply(number)
     assert started.checkpoints.rounds() == [4, 5, 6]
-    assert (started.folder / START).exists()
+    assert (started.folder / START_FILE).exists()
 
 
 def test_a_round_is_applied_only_to_the_state_that_it_starts_from(started: Any) -> None:

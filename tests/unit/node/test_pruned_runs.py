@@ -14,6 +14,7 @@ import pytest
 from node_swarm import PATIENT, TIMING, LocalSwarm, run_swarm, update
 from torchbft.cli.main import main
 from torchbft.node.model_store import ModelStore
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Storage, Timing, dump_run
 from torchbft.verify import run as verify_module
@@ -25,8 +26,10 @@ BUDGET = KEPT * ROUND_BYTES
 LATE = PeerId("peer-d")
 
 
-def swarm_in(directory: Path, timing: Timing = PATIENT, **fields: Any) -> LocalSwarm:
-    swarm = LocalSwarm(directory / "peers", rounds=ROUNDS, timing=timing)
+def swarm_in(
+    directory: Path, timing: Timing = PATIENT, version: int = LATEST_VERSION, **fields: Any
+) -> LocalSwarm:
+    swarm = LocalSwarm(directory / "peers", rounds=ROUNDS, timing=timing, version=version)
     swarm.run = msgspec.structs.replace(swarm.run, signatures=(), **fields)
     for name in swarm.names:
         swarm.run = swarm.run.signed(name, swarm.keys[name].identity)
@@ -57,7 +60,7 @@ def delete_rounds(directory: Path, *rounds: int, name: str = "*") -> None:
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     storage = Storage(payload_budget_bytes=BUDGET)
-    return finish(tmp_path_factory.mktemp("pruned"), version=2, storage=storage)
+    return finish(tmp_path_factory.mktemp("pruned"), storage=storage)
 
 
 @pytest.fixture
@@ -134,7 +137,7 @@ def test_a_forged_checkpoint_is_not_resumed_from(pruned: Path) -> None:
 
 @pytest.mark.slow
 def test_the_last_two_rounds_are_required_under_any_budget(tmp_path: Path) -> None:
-    finish(tmp_path, version=2, storage=Storage(payload_budget_bytes=1))
+    finish(tmp_path, storage=Storage(payload_budget_bytes=1))
     verdict = verify(tmp_path)
     assert verdict.ok, verdict.problems
     assert verdict.pruned == tuple(range(ROUNDS - 2))
@@ -146,8 +149,8 @@ def test_the_last_two_rounds_are_required_under_any_budget(tmp_path: Path) -> No
     "fields",
     [
         {"version": 1},
-        {"version": 2},
-        {"version": 2, "storage": Storage(archive=True, payload_budget_bytes=1)},
+        {},
+        {"storage": Storage(archive=True, payload_budget_bytes=1)},
     ],
     ids=["version 1", "default budget", "archive"],
 )
@@ -168,7 +171,7 @@ def test_a_node_may_prune_while_the_verifier_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Round 0 exists when the payloads are hashed, and is gone when it is replayed."""
-    finish(tmp_path, version=2, storage=Storage(payload_budget_bytes=ROUNDS * ROUND_BYTES))
+    finish(tmp_path, storage=Storage(payload_budget_bytes=ROUNDS * ROUND_BYTES))
     original = verify_module.LedgerReplay.replay
 
     def after_pruning(replay: Any, chain: Any) -> None:
@@ -195,7 +198,7 @@ def test_a_member_that_needs_pruned_payloads_fetches_the_state(tmp_path: Path) -
         swarm.up(LATE)
         await swarm.finished()
 
-    swarm = swarm_in(tmp_path, TIMING, version=2, storage=Storage(payload_budget_bytes=1))
+    swarm = swarm_in(tmp_path, TIMING, storage=Storage(payload_budget_bytes=1))
     run_swarm(swarm, story)
     assert "fetching the agreed state" in swarm.notices(LATE)
     verdict = verify(tmp_path)
@@ -223,6 +226,14 @@ def test_a_member_whose_payloads_are_pruned_before_it_aggregates_them_catches_up
             pruned.set()
         await swarm.finished()
 
-    swarm = swarm_in(tmp_path, TIMING, version=2, storage=Storage(payload_budget_bytes=1))
+    swarm = swarm_in(tmp_path, TIMING, storage=Storage(payload_budget_bytes=1))
     run_swarm(swarm, story)
     assert len({swarm.root(name) for name in swarm.names}) == 1
+
+
+def test_a_finished_run_without_its_model_passes_only_as_a_ledger(pruned: Path) -> None:
+    for path in pruned.glob("peers/*/checkpoints/*"):
+        path.unlink()
+    assert [problem.code for problem in verify(pruned).problems] == ["no-final-model"]
+    assert main(["verify", str(pruned)]) == 1
+    assert main(["verify", str(pruned), "--ledger-only"]) == 0

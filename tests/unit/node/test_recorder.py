@@ -30,7 +30,7 @@ from torchbft.protocols.round.ledger.events import (
 )
 from torchbft.protocols.round.ledger.messages import ABSTAIN_SLOT, Abstention, sign
 from torchbft.protocols.round.ledger.state import PayloadRef, RoundMember, RoundState, Slot
-from torchbft.tensors.advance import Advanced
+from torchbft.tensors.step.round_aggregate import Advanced
 
 A, B, C = (PeerId(f"peer-{letter}") for letter in "abc")
 

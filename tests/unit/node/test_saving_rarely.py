@@ -94,7 +94,7 @@ def test_a_kill_after_any_round_loses_neither_its_state_nor_the_one_before(node,
         assert rare.play(number) == expected
         shutil.rmtree(rare.folder / "payloads")  # as if they were pruned
         rare.restart()
-        assert (rare.root, rare.model.load_errors) == (expected, [])
+        assert (rare.root, rare.model.disk.load_errors) == (expected, [])
         assert rare.model.by_root(before) is not None
         assert rare.model.saved().path.read_bytes() == plain.model.saved().path.read_bytes()
     assert (rare.checkpoints, rare.replayed) == ([4, 9], [9])
@@ -128,7 +128,7 @@ def test_a_damaged_record_ends_the_replay_at_a_true_state(node, name):
     path.write_bytes(path.read_bytes()[:-1] + bytes([path.read_bytes()[-1] ^ 1]))
     rare.restart()
     assert rare.root == first
-    assert str(path) in rare.model.load_errors[0]
+    assert str(path) in rare.model.disk.load_errors[0]
 
 
 def test_a_state_that_a_lagging_trainer_maps_never_changes(node):

@@ -11,6 +11,7 @@ import node_swarm
 from node_swarm import PATIENT, LocalSwarm, honest, initial_state, run_swarm
 from torchbft.node import fingerprints
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.runspec import Task
 from torchbft.pytorch.links.base import RoundStart
 from torchbft.pytorch.links.ipc import ProcessLink
@@ -24,14 +25,16 @@ OTHER = SAME | {"rates": b"x" * 32}
 class Loops:
     """A run whose trainers announce ``setups``, or nothing for None, and submit in every round."""
 
-    def __init__(self, directory, monkeypatch, count=4, members=None, **fields):
-        self.swarm = swarm = LocalSwarm(directory, count, rounds=2, timing=PATIENT)
+    def __init__(
+        self, directory, monkeypatch, count=4, members=None, version=LATEST_VERSION, **fields
+    ):
+        self.swarm = swarm = LocalSwarm(directory, count, rounds=2, timing=PATIENT, version=version)
         changed = tuple(replace(x, **(members or {}).get(x.name, {})) for x in swarm.run.members)
-        swarm.run = replace(swarm.run, version=3, members=changed, **fields)
+        swarm.run = replace(swarm.run, members=changed, **fields)
         for name, keys in swarm.keys.items():
             swarm.run = swarm.run.signed(name, keys.identity)
         self.setups, self.errors = dict.fromkeys(swarm.names, SAME), {}
-        self.initial = dict.fromkeys(swarm.names, initial_state())
+        self.initial = dict.fromkeys(swarm.names, initial_state(version))
         monkeypatch.setattr(node_swarm, "Trainee", self._trainer)
         monkeypatch.setattr(fingerprints, "HOLD_SECONDS", node_swarm.LIMIT)
 
@@ -45,7 +48,7 @@ class Loops:
             link.announce_setup(self.setups[name])
         try:
             while isinstance(start := link.next_round(), RoundStart):
-                link.submit(start.round, honest(name, start.round), bytes(32), bytes(32))
+                link.submit(start.round, honest(name, start.round), bytes(32))
                 link.outcome(start.round)
         except ConfigError as error:
             self.errors[name] = error
@@ -90,10 +93,11 @@ def test_equal_setups_stop_nobody(tmp_path, monkeypatch):
     assert (loops.first_round(), loops.errors) == ((A, B, C, D), {})
 
 
-def test_another_initial_model_stops_its_member(tmp_path, monkeypatch):
-    loops = Loops(tmp_path, monkeypatch, task=Task())
+def test_another_initial_model_stops_its_member_before_version_6(tmp_path, monkeypatch):
+    """Later, it adopts the others' model; see ``test_start_agreement``."""
+    loops = Loops(tmp_path, monkeypatch, version=5, task=Task())
     torch.manual_seed(6)
-    loops.initial[D] = AgreedState.initial(nn.Linear(3, 2))
+    loops.initial[D] = AgreedState.initial(nn.Linear(3, 2), version=5)
     assert loops.first_round(lambda swarm: swarm.until(lambda: D in loops.errors)) == (A, B, C)
     assert str(tmp_path / D) in loops.errors[D].hint
 

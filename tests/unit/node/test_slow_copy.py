@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from node_swarm import LocalSwarm, honest, run_swarm
 from torchbft.net.payloads.plane import ROUNDS_SERVED, DataPlane
@@ -73,7 +72,6 @@ def test_the_rounds_missed_during_a_copy_are_aggregated_afterwards(
     monkeypatch.setattr(ModelStore, "adopt", counted_adopt)
     timing = Timing(commit_floor=0.2, attest_floor=20.0, first_round=1.0)
     swarm = LocalSwarm(tmp_path, rounds=JOINS_AT + COPY_ROUNDS + 2, timing=timing)
-    swarm.run = replace(swarm.run, version=2)
     try:
         run_swarm(swarm, story)
     finally:

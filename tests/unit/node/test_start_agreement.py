@@ -12,10 +12,12 @@ import node_swarm
 import torchbft
 from checks import raises
 from node_swarm import PATIENT, LocalSwarm, run_swarm
+from torchbft.errors import UnfinishedError
 from torchbft.node import shutdown, start_agreement
 from torchbft.node.driver import PeerHost
 from torchbft.node.model_store import ModelStore
 from torchbft.primitives.errors import ConfigError, HaltError
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.runspec import Task, dump_run
 from torchbft.primitives.screening import Screening
 from torchbft.protocols import initial_model
@@ -49,7 +51,7 @@ class Members:
     failing = ""
     """A member whose node is expected to fail."""
 
-    def __init__(self, directory, monkeypatch, count, version=7, timing=PATIENT):
+    def __init__(self, directory, monkeypatch, count, version=LATEST_VERSION, timing=PATIENT):
         self.swarm = LocalSwarm(directory / "peers", count, rounds=2, timing=timing)
         run = replace(self.swarm.run, version=version, task=Task(), screening=Screening())
         for name, keys in self.swarm.keys.items():
@@ -81,7 +83,7 @@ class Members:
                 loss_fn(model, batch).backward()
                 optimizer.step()
             self._endings[name] = swarm.over.status
-        except ConfigError as error:
+        except (ConfigError, UnfinishedError) as error:
             self._endings[name] = error.code
             self.errors[name] = error
 
@@ -106,7 +108,9 @@ class Members:
         return {*self._endings.values()}
 
 
-@pytest.mark.parametrize(("seeds", "adopted", "version"), [((1, 2), 1, 6), ((1, 2, 3, 3), 3, 7)])
+@pytest.mark.parametrize(
+    ("seeds", "adopted", "version"), [((1, 2), 1, 6), ((1, 2, 3, 3), 3, LATEST_VERSION)]
+)
 def test_members_adopt_one_model(seeds, adopted, version, tmp_path, monkeypatch, caplog):
     members = Members(tmp_path, monkeypatch, len(seeds), version)
     assert members.run(*seeds) == {"finished"}
@@ -158,7 +162,7 @@ def test_only_a_members_own_frozen_marks_count(is_frozen_here, tmp_path):
             store.adopt(offered)
     else:
         store.adopt(offered)
-        saved = AgreedState.load(store.start_path)
+        saved = AgreedState.load(store.start.path)
         assert (saved.root(), saved.layout.frozen) == (offered.root(), own.layout.frozen)
 
 

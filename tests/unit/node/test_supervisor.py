@@ -14,10 +14,11 @@ import pytest
 
 from torchbft.local import supervisor
 from torchbft.local.supervisor import MAX_BACKOFF, MAX_CRASHES, Role, Supervisor
-from torchbft.node.exits import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, EXIT_REJECTED, EXIT_RESTART
+from torchbft.node.exits import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, EXIT_REJECTED
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 
+OTHER_EXIT = 75
 LIMIT = 60.0
 """Seconds after which a test fails. A loaded machine forks slowly."""
 PAUSE = 0.005
@@ -139,7 +140,7 @@ def test_a_final_exit_code_prevents_a_restart(start: Start, code: int) -> None:
     assert running.peers[A].codes["node"] == code
 
 
-@pytest.mark.parametrize("code", [EXIT_FAILED, EXIT_RESTART])
+@pytest.mark.parametrize("code", [EXIT_FAILED, OTHER_EXIT])
 @pytest.mark.slow
 def test_a_failing_peer_is_restarted_with_growing_backoff(start: Start, code: int) -> None:
     running = start(exiting(code), wait)
@@ -196,7 +197,7 @@ def test_a_node_that_keeps_crashing_stays_down_with_the_cause(
 @pytest.mark.slow
 def test_simulated_crashes_do_not_count(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervisor, "MAX_BACKOFF", 0.0)
-    running = start(exiting(EXIT_RESTART), wait)
+    running = start(exiting(OTHER_EXIT), wait)
     until(running, lambda: running.peers[A].restarts > MAX_CRASHES)
     assert running.running == [A]
 

@@ -26,7 +26,7 @@ from torchbft.node.ipc import (
     TrainerHello,
     endpoint_pair,
 )
-from torchbft.node.model_store import StoredState
+from torchbft.node.state_disk import StoredState
 from torchbft.node.trainer_port import TrainerPort, TrainingAssignment
 from torchbft.primitives.errors import ConfigError, HaltError, StorageError
 from torchbft.protocols.round.roles.results import RoundResult
@@ -285,7 +285,7 @@ def test_the_trainer_link_decodes_a_whole_round(
     opened = link.next_round()
     assert isinstance(opened, RoundStart)
     assert (opened.round, opened.positions) == (0, [5])
-    link.submit(0, b"payload", ROOT, ROOT)
+    link.submit(0, b"payload", ROOT)
     submitted = node.receive()
     assert submitted is not None
     assert submitted.take() == b"payload"
@@ -326,7 +326,7 @@ def test_a_node_that_stops_mid_round_ends_training_without_an_error(
     link.next_round()
     node.send(EndRun("stopped", "received SIGTERM", ""), initial.encode())
     node.close()
-    link.submit(0, b"payload", ROOT, ROOT)
+    link.submit(0, b"payload", ROOT)
     link.report(0, 1.0, None, None)
     outcome = link.outcome(0)
     assert isinstance(outcome, RunOver)

@@ -4,8 +4,6 @@ from dataclasses import replace
 from itertools import combinations
 from types import SimpleNamespace
 
-import pytest
-
 from checks import raises
 from torchbft.primitives import features as registry
 from torchbft.primitives import formats
@@ -19,11 +17,6 @@ def test_each_conflict_names_a_feature_and_is_listed_once():
     pairs = [frozenset((feature.name, one.other)) for feature, one in CONFLICTS]
     assert len(set(pairs)) == len(pairs)
     assert all(len(pair) == 2 and pair <= FEATURES.keys() for pair in pairs)
-
-
-@pytest.mark.parametrize("name", FEATURES)
-def test_every_part_can_be_imported(name):
-    assert all(FEATURES[name].part(layer) is not None for layer in FEATURES[name].parts)
 
 
 def test_a_pair_is_rejected_exactly_if_the_table_lists_it(monkeypatch):

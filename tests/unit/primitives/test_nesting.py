@@ -15,19 +15,19 @@ from torchbft.primitives.nesting import MAX_DEPTH, decode_json
 from torchbft.primitives.toml import decode_toml
 
 OWN_DATA = {
-    "calibration/audit.py",
-    "bench/audit_trials.py",
+    "features/audit/calibration.py",
+    "features/audit/bench.py",
     "bench/grid.py",
-    "calibration/rollouts.py",
+    "features/rollouts/calibration.py",
     "bench/speed.py",
-    "chain/encoding.py",
+    "features/chain/contract/encoding.py",
     "integrations/huggingface.py",
     "integrations/state_file.py",
     "integrations/trainer_state.py",
     "pytorch/round/optimizers/plateau.py",
     "pytorch/round/script/packing.py",
     "pytorch/export/saved_form.py",
-    "pytorch/features/scoring/device_faults.py",
+    "features/scoring/trainer/device_faults.py",
 }
 """Modules that parse JSON which this package or the user's own training wrote."""
 

@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 import torch
 from torch.nn.functional import cross_entropy
+from torch.optim.lr_scheduler import LambdaLR, SequentialLR
 from torch.utils.data import DataLoader
 
 import small_runs
@@ -65,7 +66,7 @@ def test_steps_are_numbered_as_in_the_run(event, model, points, caplog):
 
 
 @pytest.mark.parametrize("is_constant", [False, True])
-@pytest.mark.parametrize("event", EVENTS)
+@pytest.mark.parametrize("event", ["nothing", "void", "fewer_steps"])
 def test_a_rate_from_a_counter_that_went_wrong_gets_a_warning(
     event, is_constant, model, points, caplog
 ):
@@ -74,6 +75,47 @@ def test_a_rate_from_a_counter_that_went_wrong_gets_a_warning(
         optimizer.param_groups[0]["lr"] = 0.1 if is_constant else 0.1 / count
         take_step(model, optimizer, batch)
     assert caplog.text.count(BY_HAND) == (event != "nothing" and not is_constant)
+
+
+def test_a_rate_that_started_over_stops_the_loop_before_an_update(model, points):
+    swarm, optimizer = join(model, *node_with("restart", model)[:2])
+    with raises(MisuseError, "schedule-started-over"):
+        for count, batch in enumerate(swarm.batches(points), 1):
+            optimizer.param_groups[0]["lr"] = 0.1 / count
+            take_step(model, optimizer, batch)
+    assert swarm.state.inner_step == 4
+
+
+@pytest.mark.parametrize("source", ["constant", "inner_step", "round"])
+def test_a_rate_that_follows_the_run_continues_after_a_restart(source, model, points):
+    swarm, optimizer = join(model, *node_with("restart", model)[:2])
+    rates = {
+        "constant": lambda: 0.05,
+        "inner_step": lambda: 0.1 / (swarm.inner_step + swarm.batch_index),
+        "round": lambda: 0.1 / (swarm.round + 1),
+    }
+    for batch in swarm.batches(points):
+        optimizer.param_groups[0]["lr"] = rates[source]()
+        take_step(model, optimizer, batch)
+    assert swarm.over.status == "finished"
+
+
+@pytest.mark.parametrize("event", ["nothing", "void", "restart"])
+def test_a_scheduler_that_join_was_not_given_follows_the_run(event, model, points, caplog):
+    run, node, expected = node_with(event, model)
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    first = LambdaLR(optimizer, lambda step: 0.1 / (step + 1))
+    second = LambdaLR(optimizer, lambda step: 0.1 / (step + 3))
+    scheduler = SequentialLR(optimizer, [first, second], [2])
+    unrelated = LambdaLR(torch.optim.SGD(model.parameters(), 1.0), lambda _: 1.0)
+    rates = []
+    for batch in torchbft.join(run, model, optimizer, link=node).batches(points):
+        rates.append(optimizer.param_groups[0]["lr"])
+        take_step(model, optimizer, batch)
+        scheduler.step()
+    assert rates == pytest.approx([0.1 / (step + 1) for step in expected])
+    assert unrelated.last_epoch == 0
+    assert "scheduler" not in caplog.text
 
 
 @pytest.mark.parametrize(("last", "status"), [(11, "finished"), (6, None)])

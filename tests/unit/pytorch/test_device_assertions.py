@@ -7,8 +7,8 @@ import torch
 
 from checks import raises
 from torchbft.primitives.errors import DecodeError
-from torchbft.pytorch.features.attribution import blaming_sender
-from torchbft.pytorch.features.checked_indices import checking_indices
+from torchbft.pytorch.extensions.attribution import blaming_sender
+from torchbft.pytorch.extensions.checked_indices import checking_indices
 
 ASSERTION = "CUDA error: device-side assert triggered"
 LIBRARY_ERRORS = [

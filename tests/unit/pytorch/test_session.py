@@ -19,6 +19,7 @@ from torch.utils.data import IterableDataset, TensorDataset
 import torchbft
 from checks import raises
 from plain_member import train
+from torchbft.errors import UnfinishedError
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundStart, RunOver
@@ -73,7 +74,7 @@ class Halting(SoloNode):
 
 
 @pytest.mark.parametrize("member", [True, False])
-def test_a_long_wait_and_a_halted_run_are_logged(
+def test_a_long_wait_is_logged(
     points: TensorDataset, model: nn.Module, tmp_path: Path, member: bool,
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture,
 ) -> None:  # fmt: skip
@@ -84,11 +85,11 @@ def test_a_long_wait_and_a_halted_run_are_logged(
     name = node.swarm.run.members[0].name if member else "outsider"
     folder = tmp_path / "peers" / name
     swarm = Swarm(node.swarm.run, node, model, [optimizer], peer=name, folder=folder)
-    assert train(swarm, model, optimizer, points) == 0
-    first, *_, last = caplog.messages
+    with raises(UnfinishedError, "halted"):
+        train(swarm, model, optimizer, points)
+    first = caplog.messages[0]
     expected = f"torchbft status {tmp_path}" if member else "its name or request file"
     assert first.endswith(expected)
-    assert all(part in last for part in ("halted", "no quorum", "0 of 3"))
 
 
 def test_training_makes_the_agreed_model_better(points: TensorDataset, model: nn.Module) -> None:

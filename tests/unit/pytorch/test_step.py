@@ -69,9 +69,9 @@ class Ahead(SoloNode):
     """Opens the first round with a later state than ``start`` returned."""
 
     def next_round(self) -> RoundStart | RunOver:
-        state = self.swarm._agreed()
+        state = self.swarm._rounds.state
         if not state.inner_step:
-            self.swarm._state = dataclasses.replace(
+            self.swarm._rounds.state = dataclasses.replace(
                 state, round=1, inner_step=STEPS, parameters_D=state.parameters_D * 0.5
             )
         return super().next_round()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from importlib.resources import files
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 from checks import raises
+from torchbft.errors import UnfinishedError
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.runspec import Task as TaskTable
@@ -19,6 +21,7 @@ from torchbft.pytorch.solo import LocalSwarm, SoloNode, local_run
 from torchbft.pytorch.task import (
     Task,
     TaskStep,
+    _file_digest,
     build_model,
     evaluate,
     load_task,
@@ -256,8 +259,9 @@ class NaNSender:
 def test_a_malformed_payload_from_a_hook_is_not_accepted() -> None:
     task, run = Noisy(), small_run(aggregation={"m_min": 1})
     node = SoloNode(run)
-    over = train_with(task, node, run, peer="peer-00", adversary=NaNSender())  # type: ignore[arg-type]
-    assert over.state.round == 0
+    with raises(UnfinishedError, "halted") as caught:
+        train_with(task, node, run, peer="peer-00", adversary=NaNSender())  # type: ignore[arg-type]
+    assert caught.value.over.state.round == 0
     assert set(node.swarm.payloads.values()) == {b"\xff" * 64}
 
 
@@ -270,3 +274,19 @@ def test_get_task_needs_the_full_name() -> None:
 def test_a_local_swarm_rejects_an_unknown_member() -> None:
     with raises(MisuseError, "unknown-member"):
         LocalSwarm(small_run(2)).link("peer-09")
+
+
+@pytest.mark.parametrize(
+    ("name", "released"),
+    [
+        ("digits", "04a9365a48af754ba9493649eabc366f265ee164a034fb2ca12a83558d95ea17"),
+        ("fashion_mnist", "def8d570d6529eaeac71457224dabee4c619c35eb6d91d9a134cf3f279d13b8d"),
+        ("kjv", "6e3830cba1660cf15986a22d25fcff3f53ff571cadaec4f4d7abadea9a402cac"),
+        ("lora", "0e4ef62f8c3380cff15cb0c9585f821b6a2d55b9ccf4b07d7bb3c7f72198a51e"),
+        ("rl", "b81cb3da68276d0827f38f1d3a99f83aa99ced859ae43d0a8f7f252ebc190a80"),
+    ],
+)
+def test_a_built_in_task_has_the_digest_that_signed_runs_pin(name: str, released: str) -> None:
+    source = (files("torchbft.pytorch.tasks") / f"{name}.py").read_bytes()
+    assert _file_digest(source, "") == released
+    assert _file_digest(source + b"#", "") != released

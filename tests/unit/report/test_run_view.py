@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from checks import raises
+from torchbft.features.screening.view import screening_view
 from torchbft.node.telemetry.status import PeerStatus
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.screening_counts import ScreeningSummary
@@ -29,7 +30,6 @@ from torchbft.report.run_view import (
     load_run_view,
     round_cells,
 )
-from torchbft.report.screening import screening_view
 from torchbft.verify.findings import VerifiedRound
 
 NAMES = tuple(f"peer-{letter}" for letter in "abcdefg")

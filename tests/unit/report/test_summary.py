@@ -10,7 +10,7 @@ import pytest
 
 from report_page import Page, page_of
 from torchbft.primitives.telemetry import Exclusion, RoundEnded
-from torchbft.report.formatting import format_percent
+from torchbft.primitives.wording import format_percent
 from torchbft.report.html import render
 from torchbft.report.run_view import OVERHEAD_PHASES, PHASES, RoundCost, load_run_view
 from torchbft.report.summary import demo_attackers, rule_stages

@@ -126,40 +126,6 @@ def test_a_torn_or_overlong_line_costs_no_other_record(folder):
     assert list(reader.refresh(folder)) == [3]
 
 
-def rounds_with(metric, values, losses=LOSSES):
-    rounds = {}
-    for number, (value, loss) in enumerate(zip(values, losses, strict=True)):
-        found = {metric: value} if loss is None else {metric: value, "val_loss": loss}
-        add_record(rounds, SiteReport(number, "a", found))
-    return rounds
-
-
-@pytest.mark.parametrize("name", ["hd95", "val/brier", "logloss", "mape", "ece", "dice_loss"])
-def test_the_lowest_value_of_an_error_is_best(name):
-    ranking = rank_rounds(rounds_with(name, LOSSES[::-1]), "a", name, "auto")
-    assert (next(iter(ranking.values)), ranking.guess) == (7, "")
-
-
-@pytest.mark.parametrize("name", ["neg_log_loss", "1-dice"])
-def test_an_inverted_name_is_not_taken_at_its_word(name):
-    assert rank_rounds(rounds_with(name, LOSSES), "a", name, "auto").guess
-
-
-@pytest.mark.parametrize("losses", [LOSSES, [None] * len(LOSSES)])
-@pytest.mark.parametrize("sign", [1, -1])
-def test_an_unknown_metric_goes_by_its_trend_and_says_so(sign, losses):
-    rounds = rounds_with("score", [sign * loss for loss in LOSSES], losses)
-    ranking = rank_rounds(rounds, "a", "score", "auto")
-    assert next(iter(ranking.values)) == 2
-    assert "min:score or max:score" in ranking.guess
-    assert not rank_rounds(rounds, "a", "score", "max").guess
-
-
-def test_an_unknown_metric_follows_a_loss_that_rises():
-    rising = sorted(LOSSES)
-    assert rank_rounds(rounds_with("score", rising, rising), "a", "score", "auto").is_minimized
-
-
 def test_both_extremes_of_an_unknown_metric_are_kept(folder):
     update_policy(folder, RUN, best="score")
     kept, _ = retained_rounds(folder, lambda x: [SiteReport(x, "a", {"score": LOSSES[x]})])
@@ -173,7 +139,7 @@ def test_sites_with_and_without_an_auc_choose_the_same_round():
         for site, auc in zip("abcd", (*aucs, None, None), strict=True):
             add_record(rounds, SiteReport(number, site, {"auc": auc}))
     for site in "abcd":
-        ranking = rank_rounds(rounds, site, "auc", "auto")
+        ranking = rank_rounds(rounds, site, "auc", "max")
         assert next(iter(ranking.values)) == 1
         assert "NaN or infinite at c, d" in ranking.describe(1)
         assert "could falsify" in ranking.describe(1)
@@ -185,7 +151,7 @@ def test_an_attacker_cannot_make_a_diverged_round_the_best():
         add_record(rounds, CountedSites(number, tuple("abcd"), 1))
         for site, loss in zip("abcd", losses, strict=True):
             add_record(rounds, SiteReport(number, site, {"loss": loss}))
-    assert rank_rounds(rounds, "a", "loss", "auto").values == {0: 1.0}
+    assert rank_rounds(rounds, "a", "loss", "min").values == {0: 1.0}
 
 
 @pytest.mark.parametrize(

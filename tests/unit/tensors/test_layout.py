@@ -171,10 +171,8 @@ def test_buffers_of_every_integer_dtype_come_back_as_they_were() -> None:
         getattr(model, name).zero_()
     state.load_into(model)
     assert all(torch.equal(getattr(model, name), value) for name, value in values.items())
-    assert [limit.tolist() for limit in state.layout.integer_limits] == [
-        [0, 0, -(2**15)],
-        [1, 1, 2**15 - 1],
-    ]
+    ranges = [spec.integer_range for spec, _ in state.layout.group("int_buffer")]
+    assert ranges == [(0, 1), (-(2**15), 2**15 - 1)]
 
 
 def test_unsupported_and_lazy_tensors_are_rejected() -> None:

@@ -87,13 +87,13 @@ def test_nan_in_the_last_block_is_found(monkeypatch, name):
         codec.decode(codec.encode(update)[0], layout)
 
 
-def test_a_tensor_mask_is_canonical_and_only_valid_in_version_2():
+def test_a_tensor_mask_is_canonical_and_invalid_in_version_1():
     model, codec = nn.Linear(3, 2), get_codec("float32")
-    layout = AgreedState.initial(model, version=2).layout
+    layout = AgreedState.initial(model).layout
     payload = codec.encode(random_update(layout.select({"bias"}), 0))[0]
     assert list(codec.decode(payload, layout).layout.slices) == ["bias"]
     with pytest.raises(DecodeError):
-        codec.decode(payload, AgreedState.initial(model).layout)
+        codec.decode(payload, AgreedState.initial(model, version=1).layout)
 
     whole = codec.encode(random_update(layout, 0))[0]
     masked = whole[:4] + b"\x02" + whole[5:48] + (0b11).to_bytes(8, "little") + whole[48:]

@@ -14,6 +14,7 @@ from torch import nn
 
 from checks import raises
 from torchbft.primitives.errors import DecodeError, MisuseError, StorageError
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.ids import PeerId
 from torchbft.tensors import aggregation
 from torchbft.tensors.advance import LedgerFields, advance
@@ -31,8 +32,8 @@ def small_model() -> nn.Module:
     return nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3))
 
 
-def small_state() -> AgreedState:
-    return AgreedState.initial(small_model(), rule=RULE, membership_digest=DIGEST)
+def small_state(version: int = LATEST_VERSION) -> AgreedState:
+    return AgreedState.initial(small_model(), rule=RULE, membership_digest=DIGEST, version=version)
 
 
 def bumped(values: torch.Tensor, at: int = 0) -> torch.Tensor:
@@ -52,7 +53,6 @@ CHANGES: dict[str, Callable[[AgreedState], dict[str, object]]] = {
     "outer_momentum": lambda s: {"outer_momentum_D": bumped(s.outer_momentum_D)},
     "history": lambda s: {"rule_state": history_bumped(s)},
     "history_name": lambda s: {"rule_state": {"x" + k: v for k, v in s.rule_state.items()}},
-    "history_dtype": lambda s: {"rule_state": {k: v.double() for k, v in s.rule_state.items()}},
     "no_history": lambda s: {"rule_state": {}},
     "round": lambda s: {"round": 1},
     "inner_step": lambda s: {"inner_step": 1},
@@ -60,15 +60,24 @@ CHANGES: dict[str, Callable[[AgreedState], dict[str, object]]] = {
     "cursor": lambda s: {"cursor": 1},
     "membership": lambda s: {"membership_digest": bytes(32)},
     "credit": lambda s: {"credit_digest": DIGEST},
-    "ties": lambda s: {"layout": StateLayout(s.layout.tensors, (("z", "0.bias"),))},
+    "ties": lambda s: {"layout": replace(s.layout, aliases=(("z", "0.bias"),))},
 }
 
 
-def test_the_root_covers_every_field() -> None:
-    state = small_state()
+@pytest.mark.parametrize("version", [1, LATEST_VERSION])
+def test_the_root_covers_every_field(version: int) -> None:
+    state = small_state(version)
     roots = [replace(state, **change(state)).root() for change in CHANGES.values()]
     assert len({state.root(), *roots}) == len(CHANGES) + 1
-    assert small_state().root() == state.root(), "equal states have equal roots"
+    assert small_state(version).root() == state.root(), "equal states have equal roots"
+
+
+def test_a_history_of_another_dtype_is_rejected_or_in_version_1_changes_the_root() -> None:
+    old = small_state(version=1)
+    doubles = {key: value.double() for key, value in old.rule_state.items()}
+    assert replace(old, rule_state=doubles).root() != old.root()
+    with pytest.raises(MisuseError):
+        replace(small_state(), rule_state=doubles)
 
 
 @pytest.mark.parametrize("shape", [(1, 1), (64, 64), (65, 64), (3, 200), (130, 130)])
@@ -109,9 +118,10 @@ def test_long_vectors_span_several_leaves() -> None:
     assert tensor_root("v", bumped(vector, 16_384)) != tensor_root("v", bumped(vector, 16_383))
 
 
-def test_a_state_round_trips_through_a_file(tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", [1, LATEST_VERSION])
+def test_a_state_round_trips_through_a_file(version: int, tmp_path: Path) -> None:
     state = replace(
-        small_state(), round=3, inner_step=60, pass_index=1, cursor=17, credit_digest=DIGEST
+        small_state(version), round=3, inner_step=60, pass_index=1, cursor=17, credit_digest=DIGEST
     )
     path = tmp_path / "state.safetensors"
     state.save(path)
@@ -174,7 +184,7 @@ INVALID_FILES = {
     "no header": lambda: bytes(64),
     "header beyond the file": lambda: (1 << 40).to_bytes(8, "little") + bytes(100),
     "no metadata": lambda: save({"parameters": torch.zeros(3)}),
-    "later version": lambda: with_metadata(lambda facts: facts.__setitem__(0, 2)),
+    "later version": lambda: with_metadata(lambda facts: facts.__setitem__(0, LATEST_VERSION + 1)),
     "negative counter": lambda: with_metadata(lambda facts: facts.__setitem__(3, [-1, 0, 0, 0])),
     "huge counter": lambda: with_metadata(lambda facts: facts.__setitem__(3, [1 << 63, 0, 0, 0])),
     "short digest": lambda: with_metadata(lambda facts: facts.__setitem__(4, "00")),
@@ -210,8 +220,9 @@ def test_the_caller_can_limit_size_and_layout(tmp_path: Path) -> None:
         AgreedState.load(path, StateLayout.from_module(nn.Linear(2, 2)))
 
 
-def test_damaged_files_are_rejected_or_have_another_root(tmp_path: Path) -> None:
-    state = small_state()
+@pytest.mark.parametrize("version", [1, LATEST_VERSION])
+def test_damaged_files_are_rejected_or_have_another_root(version: int, tmp_path: Path) -> None:
+    state = small_state(version)
     data, path, rejected, distinguished = state.encode(), tmp_path / "state", 0, 0
     for place in range(0, len(data), 7):
         for damaged in (data[:place], data[:place] + bytes([data[place] ^ 4]) + data[place + 1 :]):
@@ -315,7 +326,7 @@ def test_steps_below_bf16_resolution_accumulate_in_the_master() -> None:
 def test_an_untrusted_view_still_has_its_frozen_tensors_checked():
     model = torch.nn.Linear(1024, 1024)
     model.weight.requires_grad_(False)
-    data = bytearray(AgreedState.initial(model, version=2).encode())
+    data = bytearray(AgreedState.initial(model).encode())
     assert AgreedState.decode(data, copy=False).mapped is not None
     data[len(data) // 2] ^= 1
     with pytest.raises(DecodeError):

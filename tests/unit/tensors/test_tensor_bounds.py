@@ -5,8 +5,8 @@ import pytest
 import torch
 from torch import nn
 
+from torchbft.features.screening.trainer.approximation import approximate
 from torchbft.primitives.diversity import PRIVATE_RULE
-from torchbft.pytorch.features.screening.approximation import approximate
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.advance import LedgerFields

@@ -2,7 +2,7 @@
 
 import pytest
 
-from torchbft.verify.features.audit import AuditLog
+from torchbft.features.audit.verifier import AuditLog
 from torchbft.verify.findings import Findings, VerifiedAudit, VerifiedRound
 
 ROUNDS = {n: VerifiedRound(n, n == 4, "", ("b",) if n == 7 else ("a", "b"), ()) for n in range(9)}

@@ -29,7 +29,8 @@ from torchbft.protocols.peer import genesis_validators
 from torchbft.report.run_view import load_run_view
 from torchbft.storage.wal import AppendLog, read_log
 from torchbft.tensors.state import AgreedState
-from torchbft.verify import Verdict, verify
+from torchbft.verify.findings import Verdict
+from torchbft.verify.run import verify
 
 LOGS = ("blocks.log", "votes.log", "statements.log")
 

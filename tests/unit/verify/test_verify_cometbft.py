@@ -14,15 +14,9 @@ import pytest
 from cometbft_chain import ChainBuilder, crafted_signature
 from torchbft.cli.main import main
 from torchbft.cometbft.genesis import chain_genesis, genesis_document
-from torchbft.cometbft.sync.block_follower import CHAIN_LOG
-from torchbft.primitives.abci import FinalizeResult, ValidatorUpdate
-from torchbft.primitives.ids import PeerId
-from torchbft.primitives.keys import SigningKey
-from torchbft.primitives.runspec import Member, RunSpec
-from torchbft.primitives.wire import encode
-from torchbft.protocols.cometbft.checks import apply_validator_updates
-from torchbft.protocols.cometbft.evidence import double_vote_evidence
-from torchbft.protocols.cometbft.messages import (
+from torchbft.cometbft.protocol.checks import apply_validator_updates
+from torchbft.cometbft.protocol.evidence import double_vote_evidence
+from torchbft.cometbft.protocol.messages import (
     AccusedValidator,
     ChainRecord,
     CometValidator,
@@ -31,12 +25,18 @@ from torchbft.protocols.cometbft.messages import (
     address_of,
     decode_record,
 )
+from torchbft.cometbft.sync.block_follower import CHAIN_LOG
+from torchbft.cometbft.verifier import CometChain, with_cometbft_powers
+from torchbft.primitives.abci import FinalizeResult, ValidatorUpdate
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.runspec import Member, RunSpec
+from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import create_application, evidence_checks
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.storage.wal import AppendLog, read_log
 from torchbft.tensors.pipeline import UpdatePipeline
-from torchbft.verify.cometbft import CometChain, with_cometbft_powers
 from torchbft.verify.findings import Findings, Verdict
 from torchbft.verify.logs import LogRecord
 from torchbft.verify.replay import LedgerReplay, ModelReplay, PbftChain

@@ -167,8 +167,7 @@ class Oversized(Agent):
 
     name = "oversized"
     defence = "Validators reject the payload"
-    leaves = EvidenceKind.OBSERVATIONS
-    expected = Expectation(named=True)
+    expected = Expectation(suspected=True)
 
     def on_input(self, event: Any, now: float) -> list[Any]:
         """Report a false payload size to the machine."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from torchbft.attacks.protocol.agent import Agent, earliest
+from torchbft.features.screening.interface import Screened
 from torchbft.primitives.effects import Effect, Tick
-from torchbft.protocols.round.features.screening.interface import Screened
 from torchbft.protocols.round.roles.interface import StopTraining, Trained
 
 

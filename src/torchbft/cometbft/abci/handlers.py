@@ -21,11 +21,11 @@ from msgspec import MsgspecError
 
 from torchbft.cometbft.genesis import VOTING_POWER_SCALE
 from torchbft.cometbft.proto import abci_pb2 as pb
+from torchbft.cometbft.protocol.messages import address_of
 from torchbft.primitives.abci import CODE_OK, AppSnapshot, Misbehaviour, ValidatorUpdate
 from torchbft.primitives.errors import HaltError, MisuseError
 from torchbft.primitives.ids import Height
 from torchbft.primitives.nesting import decode_json
-from torchbft.protocols.cometbft.messages import address_of
 from torchbft.protocols.peer import CommitBlock, SnapshotRestored
 from torchbft.protocols.round.ledger.application import RoundApplication, is_proposal_complete
 from torchbft.protocols.round.ledger.rules import aggregated_updates

@@ -26,11 +26,11 @@ from torchbft.cometbft.privval.signer import (
     request_height,
 )
 from torchbft.cometbft.proto import privval_pb2 as pb
+from torchbft.cometbft.protocol.messages import address_of
 from torchbft.primitives.abci import ValidatorUpdate
 from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import Bytes32, Count, Wire, decode, encode
-from torchbft.protocols.cometbft.messages import address_of
 from torchbft.storage.atomic_file import load_value, save_value
 
 SCHEDULE_FILE = "terms.state"

@@ -1,4 +1,4 @@
-"""Parses CometBFT's JSON-RPC results into the types of ``protocols/cometbft/messages.py``.
+"""Parses CometBFT's JSON-RPC results into the types of ``cometbft/protocol/messages.py``.
 
 Only fields that hashes and signatures cover are kept. Our own CometBFT is trusted, but another
 program could be at its socket, and relayed results come from other members. So every value is
@@ -17,10 +17,8 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
-from torchbft.primitives.errors import DecodeError
-from torchbft.primitives.wire import decode, encode
-from torchbft.protocols.cometbft.hashes import ED25519_FIELD, light_block_bytes, validator_bytes
-from torchbft.protocols.cometbft.messages import (
+from torchbft.cometbft.protocol.hashes import ED25519_FIELD, light_block_bytes, validator_bytes
+from torchbft.cometbft.protocol.messages import (
     MAX_RECORD_BYTES,
     AccusedValidator,
     BlockEvidence,
@@ -36,6 +34,8 @@ from torchbft.protocols.cometbft.messages import (
     Timestamp,
     decode_record,
 )
+from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.wire import decode, encode
 
 _TIME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?Z", re.ASCII)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

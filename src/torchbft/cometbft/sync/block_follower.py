@@ -16,6 +16,15 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import aclosing
 from pathlib import Path
 
+from torchbft.cometbft.protocol.checks import (
+    Genesis,
+    application_error,
+    expected_at_start,
+    first_block_error,
+    link_error,
+    record_error,
+)
+from torchbft.cometbft.protocol.messages import ChainRecord, CometValidator, Commit, decode_record
 from torchbft.cometbft.rpc.client import RpcClient
 from torchbft.cometbft.rpc.responses import (
     parse_commit,
@@ -27,15 +36,6 @@ from torchbft.cometbft.rpc.responses import (
 )
 from torchbft.primitives.errors import CorruptLogError, DecodeError
 from torchbft.primitives.ids import Height
-from torchbft.protocols.cometbft.checks import (
-    Genesis,
-    application_error,
-    expected_at_start,
-    first_block_error,
-    link_error,
-    record_error,
-)
-from torchbft.protocols.cometbft.messages import ChainRecord, CometValidator, Commit, decode_record
 from torchbft.storage.wal import AppendLog
 
 CHAIN_LOG = "chain.log"

@@ -15,13 +15,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from torchbft.cometbft.protocol.evidence import misbehaviour_in
+from torchbft.cometbft.protocol.messages import ChainRecord, address_of, decode_record
 from torchbft.cometbft.rpc.client import RpcClient, RpcError
 from torchbft.cometbft.sync.block_follower import BlockFollower
 from torchbft.cometbft.sync.rpc_relay import RpcRelay
 from torchbft.primitives.errors import HaltError
 from torchbft.primitives.ids import Height, PeerId
-from torchbft.protocols.cometbft.evidence import misbehaviour_in
-from torchbft.protocols.cometbft.messages import ChainRecord, address_of, decode_record
 from torchbft.protocols.peer import CommitBlock
 from torchbft.protocols.round.ledger.application import RoundApplication
 

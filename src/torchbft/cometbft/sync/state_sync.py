@@ -22,6 +22,8 @@ from torchbft.cometbft.config import StateSyncConfig
 from torchbft.cometbft.genesis import chain_id, genesis_validator_set
 from torchbft.cometbft.home import CometBftHome
 from torchbft.cometbft.process import EngineProcess
+from torchbft.cometbft.protocol.checks import genesis_header_error
+from torchbft.cometbft.protocol.hashes import header_hash
 from torchbft.cometbft.rpc.client import RpcClient, RpcError
 from torchbft.cometbft.rpc.responses import parse_heights, parse_signed_header
 from torchbft.cometbft.sync.rpc_proxy import RpcProxy
@@ -31,8 +33,6 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.trusted_head import TrustedHead
-from torchbft.protocols.cometbft.checks import genesis_header_error
-from torchbft.protocols.cometbft.hashes import header_hash
 
 MIN_BLOCKS_BEHIND = 2_000
 """State sync takes at least 7 s, in which CometBFT could download about this many blocks."""

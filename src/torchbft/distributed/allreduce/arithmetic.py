@@ -20,7 +20,6 @@ from torchbft.distributed.allreduce import reduction
 from torchbft.distributed.allreduce.messages import SLICED, CallSpec
 from torchbft.primitives.digests import Buffer, blake3_digest
 from torchbft.primitives.errors import PreconditionError
-from torchbft.primitives.faults import FaultModel
 from torchbft.tensors.aggregation import check_updates
 from torchbft.tensors.exact import all_finite, spans
 from torchbft.tensors.workspace import pooled_empty
@@ -85,10 +84,6 @@ def check_spec(spec: CallSpec, members: int) -> None:
         raise PreconditionError(what, where="torchbft", hint=hint, code="unsupported-op")
     if spec.mode in SLICED:
         reduction.check_sliced_spec(spec, members)
-    replicas = spec.logical_parts * FaultModel(members).one_honest
-    if spec.mode == "replicated" and not 0 < replicas <= members:
-        what = f"cannot give {spec.logical_parts} parts f+1 replicas each with {members} members"
-        raise PreconditionError(what, code="too-few-replicas")
 
 
 def part_bounds(elements: int, parts: int) -> list[slice]:
@@ -174,7 +169,7 @@ def combine(
     """Combine the same part of each accepted contribution, in order.
 
     A floating-point sum is scaled by ``members`` / N to make up for missing contributions, and a
-    mean is the sum divided by N. Sums of integers and of replicated parts are never scaled.
+    mean is the sum divided by N. Sums of integers are never scaled.
 
     Args:
         spec: The operation.
@@ -187,7 +182,6 @@ def combine(
         >>> combine(spec, [torch.ones(2)] * 3, members=4)
         tensor([4., 4.])
     """
-    members = len(rows) if spec.mode == "replicated" else members
     result_B = pooled_empty(len(rows[0]), rows[0]) if out_B is None else out_B
     wide = torch.float32 if result_B.dtype in (torch.float16, torch.bfloat16) else result_B.dtype
     for span in spans(len(result_B), COLUMNS):

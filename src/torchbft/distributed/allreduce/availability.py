@@ -81,15 +81,9 @@ def update_accepted(state: GroupState, call: Call) -> None:
 
 
 def holders(state: GroupState, call: Call, part_id: PartId) -> tuple[PeerId, ...]:
-    """Return who may hold a part: its author, and members that reported it in a closed window.
-
-    In the replicated mode, these are the accepted replicas of the same logical part.
-    """
+    """Return who may hold a part: its author, and members that reported it in a closed window."""
     author, part = part_id
     found = [author]
-    if call.agreed_spec.mode == "replicated":
-        logical = call.commits[author].logical_part
-        return tuple(peer for peer in call.accepted if call.commits[peer].logical_part == logical)
     for index, window in enumerate(call.closed_windows):
         if window.kind is not WindowKind.HOLD:
             continue

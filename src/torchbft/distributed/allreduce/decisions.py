@@ -1,14 +1,14 @@
 """What happens when a window closes, as pure functions of the ledger state.
 
 The mode of a call determines which window comes next. The windows of the sliced modes are handled
-in ``slices.py``, and those of the replicated mode in ``replicas.py``.
+in ``slices.py``.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 
-from torchbft.distributed.allreduce import replicas, slices
+from torchbft.distributed.allreduce import slices
 from torchbft.distributed.allreduce.availability import (
     ABSENT,
     EQUIVOCATED,
@@ -35,8 +35,6 @@ def ends_by_quorum(call: Call) -> bool:
 def expected_members(state: GroupState, call: Call) -> set[PeerId]:
     """Return the members whose items, once all finalized, close the current window."""
     waited = state.waited_for() - call.silent
-    if call.window.kind is WindowKind.REVEAL:
-        return waited & set(call.commits)
     if call.window.kind is WindowKind.VERDICT:
         return waited - set(state.suspended)
     return waited & set(call.window.duties) if call.window.duties else waited
@@ -54,8 +52,6 @@ def close_window(state: GroupState, call: Call) -> None:
             state.dispute_with_all(peer)
     if call.spec is not None and call.spec.mode in SLICED:
         slices.close_window(state, call)
-    elif call.window.kind is WindowKind.REVEAL:
-        replicas.after_reveal(state, call)
     else:
         _after_hold(state, call)
 
@@ -109,8 +105,6 @@ def _begin(state: GroupState, call: Call, spec: CallSpec) -> None:
         call.fail(f"the broadcast root {spec.root} is excluded: {why}")
     elif spec.mode in SLICED:
         slices.begin(state, call)
-    elif spec.mode == "replicated":
-        call.windows.append(CallWindow(WindowKind.REVEAL))
     else:
         call.windows.append(CallWindow(WindowKind.HOLD))
 

@@ -21,14 +21,12 @@ class BeginCall:
         leaves: The concatenated digests of the local parts. Empty if this member contributes
             nothing, as in a barrier or another member's broadcast.
         valid: For each local part, whether it may enter the result (see ``PartStored``).
-        logical_part: Replicated mode: the index of the value that this member computed.
     """
 
     call: int
     spec: CallSpec
     leaves: bytes
     valid: tuple[bool, ...]
-    logical_part: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,13 +128,12 @@ class CallDecided:
 
     Attributes:
         accepted: The members whose contributions count.
-        leaves: The part digests of each contribution to combine, in order. In the replicated mode
-            there is one entry per undisputed logical part. Empty in the sliced modes.
+        leaves: The part digests of each contribution to combine, in order. Empty in the sliced
+            modes.
         excluded: The reason for each member whose contribution does not count.
         failure: Why there is no result, or empty on success.
         result: Sliced modes: the digest of each result slice that this member receives.
         risk: The probability that an incorrect slice, if there is one, went undetected.
-        disputed: Replicated mode: logical parts left out because too few replicas were equal.
         reveals: The signed reveals behind ``leaves``, which prove who contributed what.
     """
 
@@ -147,7 +144,6 @@ class CallDecided:
     failure: str = ""
     result: Mapping[int, bytes] = field(default_factory=dict)
     risk: float = 0.0
-    disputed: tuple[int, ...] = ()
     reveals: Mapping[PeerId, bytes] = field(default_factory=dict)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from torchbft.distributed.allreduce import messages as m
-from torchbft.distributed.allreduce import replicas, slices
+from torchbft.distributed.allreduce import slices
 from torchbft.distributed.allreduce.availability import contributors
 from torchbft.distributed.allreduce.interface import BeginCall, CallDecided, SubmitCallTx
 from torchbft.distributed.allreduce.member import RESEND_SECONDS, LocalMember
@@ -57,7 +57,7 @@ class LocalCall:
         """Queue our commitment, which also tells the group which older calls we have finished."""
         group, me = self._member.group, self._member.name
         digest = m.commitment(group.id, self._number, me, self._salt, self._leaves)
-        body = m.CallCommitment(begin.spec, digest, begin.logical_part, finished_through)
+        body = m.CallCommitment(begin.spec, digest, finished_through)
         self._submit(0, encode(body))
 
     def on_item(self, item: m.CallItem, tx: bytes) -> None:
@@ -93,8 +93,6 @@ class LocalCall:
         effects: list[Effect] = []
         if call.window.kind is WindowKind.HOLD:
             effects = self._report_holdings(call)
-        elif call.window.kind is WindowKind.REVEAL:
-            self._submit(call.index, self._salt + self._leaves)
         elif call.window.kind is WindowKind.VERDICT:
             effects = self._report_verdicts(call)
         elif call.index > 0:
@@ -108,7 +106,7 @@ class LocalCall:
         window = call.window
         if call.over:
             is_unsliced = call.parts == 1 and call.agreed_spec.collective != "barrier"
-            return [(author, 0) for author in _operands(call)] if is_unsliced else []
+            return [(author, 0) for author in call.accepted] if is_unsliced else []
         if window.kind is WindowKind.HOLD and window.shared_parts:
             return window.shared_parts
         authors = contributors(call) if window.kind is WindowKind.HOLD else call.accepted
@@ -195,7 +193,7 @@ class LocalCall:
                     return self._finish(CallDecided(call.number, failure=TOO_LATE))
                 return effects + self.reveals.request_accepted(call)
         known, signed = self.reveals.leaves, self.reveals.signed
-        leaves = {a: tuple(known[a]) for a in _operands(call) if a in known and not result}
+        leaves = {a: tuple(known[a]) for a in call.accepted if a in known and not result}
         decided = CallDecided(
             call.number,
             call.accepted,
@@ -204,7 +202,6 @@ class LocalCall:
             call.failure,
             result,
             slices.risk(self._member.state, call),
-            call.disputed,
             {author: signed[author] for author in leaves if author in signed},
         )
         return self._finish(decided)
@@ -240,9 +237,3 @@ class LocalCall:
 
 def _timer_index(call: Call) -> int:
     return FINAL_FETCH if call.over else call.index
-
-
-def _operands(call: Call) -> tuple[PeerId, ...]:
-    """Return the members whose tensors are combined into the result of an unsliced call."""
-    is_replicated = call.spec is not None and call.spec.mode == "replicated"
-    return replicas.representatives(call) if is_replicated else call.accepted

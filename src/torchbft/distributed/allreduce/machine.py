@@ -43,10 +43,6 @@ Guarantees by mode, for a tensor of d elements:
       elements, plus about 1.5·ln(1/(1−p))·d for spot checks, independent of n.
     - *strict*: like robust, but without that risk. f+1 members reduce each slice, and all members
       do if those disagree. Each member receives (f+2)·d elements.
-    - *replicated*: several members compute each of L logical parts, and the result is the exact
-      sum or mean of the L correct values, because f+1 equal replicas include an honest one. With
-      f+1 replicas one attacker can make a part go missing, which is reported; with 2f+1 it cannot.
-      Honest members must compute bitwise identical values. Each member receives L·d elements.
 
     ``all_gather`` returns S itself. ``broadcast`` from a Byzantine root guarantees only that honest
     members agree. ``barrier`` ends after step 1. If S is smaller than the group, a floating-point

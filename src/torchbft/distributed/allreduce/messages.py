@@ -47,7 +47,7 @@ PARSE_CACHE = 1024
 MemberBitmap = Annotated[bytes, msgspec.Meta(min_length=1, max_length=MAX_MEMBERS // 8)]
 """One bit per member, in order of name. Member 0 is the lowest bit of the first byte."""
 
-Mode = Literal["commitment", "unfiltered", "robust", "strict", "replicated"]
+Mode = Literal["commitment", "unfiltered", "robust", "strict"]
 """``unfiltered`` is the commitment mode, except that NaN and Inf enter a sum like other values."""
 
 Collective = Literal["all_reduce", "reduce_scatter", "all_gather", "broadcast", "barrier"]
@@ -75,8 +75,6 @@ class CallSpec(Wire, frozen=True):
     """The only contributor to a broadcast."""
     checks_per_mille: Annotated[int, msgspec.Meta(ge=0, le=1000)] = 0
     """Robust mode: the probability of detecting an incorrect slice, in thousandths."""
-    logical_parts: Annotated[int, msgspec.Meta(ge=0, le=MAX_MEMBERS)] = 0
-    """Replicated mode: the number of values to combine, each computed by several members."""
     authors: Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_MEMBERS)] = ()
     """The only contributors to a gather. Empty means all members."""
 
@@ -139,8 +137,6 @@ class CallCommitment(Wire, frozen=True):
 
     spec: CallSpec
     digest: Bytes32
-    logical_part: Count = 0
-    """Replicated mode: the index of the value that this contribution is a replica of."""
     done: Count = 0
     """The author has finished all calls up to this one and will not fetch their tensors again."""
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from torchbft.distributed.allreduce import messages as m
-from torchbft.distributed.allreduce import replicas
 from torchbft.distributed.allreduce.availability import contributors
 from torchbft.distributed.allreduce.interface import CallAccusation, CallSuspicion
 from torchbft.distributed.allreduce.member import RESEND_SECONDS, LocalMember
-from torchbft.distributed.allreduce.state import Call, WindowKind
+from torchbft.distributed.allreduce.state import Call
 from torchbft.primitives.digests import DIGEST_BYTES
 from torchbft.primitives.effects import Broadcast, Effect, Send
 from torchbft.primitives.evidence import Evidence, Fault
@@ -60,9 +59,6 @@ class RevealExchange:
 
     def check(self, call: Call) -> list[Effect]:
         """Check buffered reveals against the finalized commitments, and report mismatches."""
-        if call.over and call.window.kind is WindowKind.REVEAL:  # replicas reveal on the ledger
-            for author, leaf in replicas.revealed(self._member.state, call).items():
-                self.leaves[author] = [leaf]
         effects: list[Effect] = []
         for author in contributors(call):
             for data in self._unchecked.pop(author, ()):

@@ -28,7 +28,6 @@ class WindowKind(StrEnum):
 
     COMMIT = "commit"
     HOLD = "hold"
-    REVEAL = "reveal"
     GRAM = "gram"
     RESULT = "result"
     VERDICT = "verdict"
@@ -139,8 +138,6 @@ class Call:
     accusers: dict[int, tuple[PeerId, ...]] = field(default_factory=dict)
     """The members that reported each public slice as wrong."""
 
-    disputed: tuple[int, ...] = ()
-    """Replicated mode: logical parts without f+1 equal replicas."""
     over: bool = False
     failure: str = ""
 

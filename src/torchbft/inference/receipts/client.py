@@ -26,6 +26,7 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.keys import verify
 from torchbft.primitives.nesting import MAX_DEPTH, decode_json
 from torchbft.primitives.runspec import RunSpec, load_run
+from torchbft.primitives.wording import plural
 
 _CLIENT_OPTIONS = ("extra_body", "extra_headers", "extra_query", "timeout")
 _CHAT = "chat.completion"
@@ -79,7 +80,7 @@ def single_signer_warning(run: RunSpec) -> str | None:
     if FaultModel(count).f:
         return None
     return (
-        f"the run has {count} member{'s' * (count > 1)}, so one signature is enough, and rank 0"
+        f"the run has {plural(count, 'member')}, so one signature is enough, and rank 0"
         " alone can make a valid receipt for any answer; to tolerate one dishonest member, serve"
         " with four or more"
     )

@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 import torch
 
+from torchbft.features.rollouts.trainer.member import TOLERANCE_EPSILONS
 from torchbft.inference import openai_api as api
 from torchbft.inference.checkpoint import ModelFiles
 from torchbft.inference.jobs import Choice, Job
@@ -34,7 +35,6 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.printable import printable
 from torchbft.primitives.rl import Rl
-from torchbft.pytorch.features.rl.member import TOLERANCE_EPSILONS
 from torchbft.pytorch.pretrained import uses_date
 from torchbft.tensors.files.tensor_file import tensor_from_bytes
 

@@ -49,7 +49,6 @@ from torchbft.distributed.allreduce.messages import CallSpec
 from torchbft.distributed.process_group import get_process_group
 from torchbft.inference.tensor_parallel import kv_cache
 from torchbft.inference.tensor_parallel.direct import DirectPass, ExchangeFailed, Pauses
-from torchbft.inference.tensor_parallel.sharding import DEFAULT_PLAN as DEFAULT_PLAN
 from torchbft.inference.tensor_parallel.sharding import (
     Column,
     Plan,
@@ -931,7 +930,3 @@ def parallelize(
     if isinstance(peers, ThreadGroup):
         return Parallel(tuple(build(ThreadRank(peers, rank)) for rank in range(peers.size)), peers)
     return Parallel((build(GroupPeers(peers, lies or {})),))
-
-
-Member = TensorParallelRank  # released name
-USUAL = DEFAULT_PLAN  # released name

@@ -19,7 +19,7 @@ import msgspec
 from torchbft.local.fit import Footprint
 from torchbft.local.peer_process import reopen_run
 from torchbft.local.swarm import Recipe
-from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.errors import ConfigError, UnfinishedError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.site_facts import SiteFacts
@@ -150,6 +150,8 @@ def _run(script: str) -> None:
     except SystemExit as end:
         if end.code:
             raise
+    except UnfinishedError as error:  # no fault of the script; ``up`` reports how the run ended
+        print(*traceback.format_exception_only(error), sep="", end="", file=sys.stderr)
 
 
 def _own_traceback(error: Exception, script: str) -> str:

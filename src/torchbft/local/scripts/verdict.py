@@ -13,15 +13,14 @@ from itertools import pairwise
 
 from torchbft.local.scripts.noise import HeldOutSet
 from torchbft.local.scripts.timing import RehearsalTiming
-from torchbft.primitives.metric_names import as_costs, fraction_scale, is_rate, quality_metric
-from torchbft.report.formatting import format_seconds
+from torchbft.primitives.metric_names import as_costs, fraction_scale, is_rate
+from torchbft.primitives.wording import format_seconds
 from torchbft.report.rehearsal import (
     ALONE,
     POOLED,
     SAME_TIME,
     TOGETHER,
     TUNED,
-    Curves,
     JoinVerdict,
     TimedRun,
 )
@@ -49,24 +48,6 @@ class _Point:
     seconds: float
     value: float
     cost: float
-
-
-def join_verdict(
-    curves: Curves, times: Mapping[str, TimedRun], timing: RehearsalTiming | None, rounds: int
-) -> JoinVerdict:
-    """Compare the members with one of them alone.
-
-    Args:
-        curves: That member's metrics.
-        times: The steps and seconds of each run.
-        timing: None if no step could be timed.
-        rounds: The rounds of each run.
-    """
-    compared = [name for name, runs in curves.items() if {TOGETHER, ALONE} <= runs.keys()]
-    metric = quality_metric(compared)
-    if metric is None or timing is None:
-        return unraced_verdict(has_metric=metric is not None)
-    return race_verdict(Race(metric, curves[metric], times, timing, HeldOutSet()), rounds)
 
 
 def unraced_verdict(*, has_metric: bool) -> JoinVerdict:

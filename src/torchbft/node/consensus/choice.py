@@ -11,6 +11,6 @@ def consensus_class(run: RunSpec) -> type[ConsensusService]:
     """Return the service for the engine that the run file names."""
     if run.ledger.kind == "embedded":
         return EmbeddedConsensus
-    from torchbft.node.consensus.cometbft import CometBftConsensus
+    from torchbft.cometbft.node import CometBftConsensus
 
     return CometBftConsensus

@@ -15,7 +15,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from torchbft.net.guests import MAX_QUERY_BYTES
-from torchbft.node.invitations.records import Invitation, InvitationStore, format_time
+from torchbft.node.invitations.records import Invitation, InvitationStore
 from torchbft.node.invitations.request import JoinRequest, parse_request
 from torchbft.primitives import wire
 from torchbft.primitives.digests import sha256
@@ -23,6 +23,7 @@ from torchbft.primitives.errors import ConfigError, TorchbftError
 from torchbft.primitives.keys import verify
 from torchbft.primitives.runspec import Member, RunSpec, dump_run
 from torchbft.primitives.toml import dump_toml
+from torchbft.primitives.wording import format_time
 
 PROOF_DOMAIN = "invitation/holder"
 NEW_TOKEN_HINT = "ask the inviter for a new token"

@@ -5,7 +5,6 @@ A file holds no secret: a token is derived from it and the member's identity key
 
 from __future__ import annotations
 
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -18,6 +17,7 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Hex32
 from torchbft.primitives.toml import decode_toml, dump_toml, read_text
+from torchbft.primitives.wording import format_time
 from torchbft.storage.fsync import replace_file
 
 INVITATIONS_DIR = "invitations"
@@ -124,8 +124,3 @@ def _read(path: Path) -> Invitation | None:
     with suppress(DecodeError):
         return decode_toml(read_text(path, MAX_REQUEST_BYTES), Invitation)
     return None
-
-
-def format_time(at: float) -> str:
-    """Format a Unix time in UTC."""
-    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(at))

@@ -189,7 +189,7 @@ class StateSyncProtocol:
 
     def _max_state_bytes(self) -> int:
         if not self._model.ready:  # 8 bytes hold a weight and its momentum, or an integer
-            specs = self._model.expected.all_tensors if self._model.expected else ()
+            specs = self._model.start.expected.all_tensors if self._model.start.expected else ()
             return 8 * sum(spec.size for spec in specs) * GROWTH + HEADER_SLACK * bool(specs)
         saved = self._model.saved()
         frozen = sum(spec.size for spec in saved.state.layout.frozen)  # may have been unfrozen

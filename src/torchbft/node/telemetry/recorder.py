@@ -34,7 +34,7 @@ from torchbft.protocols.round.ledger.state import RoundState
 from torchbft.protocols.round.roles.interface import Delayed
 from torchbft.storage.fsync import swap_in
 from torchbft.storage.metrics_file import MetricsReader
-from torchbft.tensors.advance import Advanced
+from torchbft.tensors.step.round_aggregate import Advanced
 
 STATUS_SECONDS = 0.25
 """Minimum interval between two writes of the status file, unless one is forced."""

@@ -28,12 +28,14 @@ class LogitShift:
             never negative, and otherwise 0. None if all are 0.
         is_exclusive: The outputs compete in a softmax.
         has_channels: The outputs are the second dimension, and not the last.
+        is_public: The counts need no protection.
     """
 
     shifts_MC: Tensor
     lacking_C: Tensor | None
     is_exclusive: bool
     has_channels: bool
+    is_public: bool = False
     is_enabled: bool = True
 
     def __call__(self, layer: nn.Module, inputs: object, logits: Tensor) -> Tensor:

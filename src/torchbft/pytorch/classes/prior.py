@@ -47,6 +47,8 @@ class ClassPrior:
         labels: Each training sample's target: a class index, a mask or a sequence of those, or a
             value from 0 to 1 for each output. It is read once. NaN and negative values are skipped.
         ignore_index: Another value to skip, such as 255 in a mask.
+        public: The labels need no protection. The counts have no noise, so a member that trains
+            with differential privacy may have a prior only if this is set.
 
     Attributes:
         layer: The output layer.
@@ -64,7 +66,12 @@ class ClassPrior:
     """
 
     def __init__(
-        self, model: nn.Module, labels: Iterable[Any], *, ignore_index: int | None = None
+        self,
+        model: nn.Module,
+        labels: Iterable[Any],
+        *,
+        ignore_index: int | None = None,
+        public: bool = False,
     ) -> None:
         self.layer = find_output_layer(model)
         outputs, has_channels = width_of(self.layer)
@@ -73,7 +80,9 @@ class ClassPrior:
         self._counts = counts
         self.shift = counts.log_prior()
         shifts_MC = self.shift.repeat(2, 1)
-        self._hook = LogitShift(shifts_MC, counts.lacking(), counts.is_exclusive, has_channels)
+        self._hook = LogitShift(
+            shifts_MC, counts.lacking(), counts.is_exclusive, has_channels, public
+        )
         for layer, key, _ in shifts_of(self.layer):
             del layer._forward_hooks[key]
         self._handles = [self.layer.register_forward_hook(self._hook)]

@@ -2,7 +2,7 @@
 
 A checkpoint holds only named tensors, and ``export`` does not have the user's code. So each member
 stores the library's config files in its directory when it joins, as JSON. Its node signs their
-digests, which ``verify/stored_form.py`` checks.
+digests, which ``features/configuration/verifier/stored_form.py`` checks.
 """
 
 from __future__ import annotations
@@ -28,8 +28,7 @@ from torchbft.primitives.nesting import decode_json, decode_python_json
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.telemetry import RunEnded, read_trace
 from torchbft.primitives.wire import encode
-from torchbft.pytorch.export.saved_form import ModelConfig as ModelConfig
-from torchbft.pytorch.export.saved_form import SavedForm
+from torchbft.pytorch.export.saved_form import ModelConfig, SavedForm
 from torchbft.tensors.files import tensor_file
 from torchbft.tensors.state import values_digest
 

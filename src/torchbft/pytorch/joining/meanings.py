@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
 from numbers import Integral
@@ -17,6 +18,7 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.site_lists import (
     MAX_DECLARED,
     MAX_FOUND,
+    NAMED_COLUMNS_KEY,
     ListKind,
     SiteList,
     SiteLists,
@@ -130,7 +132,10 @@ def _names_within(owner: Any, path: str, depth: int) -> Iterator[_Names]:
 
 
 def _library_of(value: object) -> str:
-    return type(value).__module__.partition(".")[0]
+    package = type(value).__module__.partition(".")[0]
+    # Many projects have a module of their own with that name.
+    is_own = package == "datasets" and not hasattr(sys.modules.get(package), "ClassLabel")
+    return "" if is_own else package
 
 
 def _own_names(owner: Any, path: str) -> Iterator[_Names]:
@@ -142,7 +147,9 @@ def _own_names(owner: Any, path: str) -> Iterator[_Names]:
     for attribute, kind in _ATTRIBUTES.items():
         # A DataFrame also has its columns' values as attributes.
         if attribute == "columns" or _library_of(owner) != "pandas":
-            yield kind, path + attribute, _distinct_names(getattr(owner, attribute, None))
+            names = _distinct_names(getattr(owner, attribute, None))
+            # Numbers in ``classes`` may be the labels that occur, so they stay numbers.
+            yield kind, path + attribute, names if attribute == "classes" else [*map(str, names)]
     if hasattr(owner, "categories_"):
         categories = [str(name) for column in owner.categories_ for name in column]
         yield "columns", f"{path}categories_", categories
@@ -154,10 +161,19 @@ def _own_names(owner: Any, path: str) -> Iterator[_Names]:
 def _hugging_face_names(dataset: Any, path: str) -> Iterator[_Names]:
     """Its columns are read by name, so their order does not count."""
     features = getattr(dataset, "features", None) or {}
-    yield "columns", f"{path}column_names", sorted(features)
-    for column, feature in features.items():
-        label = getattr(feature, "feature", feature)  # a sequence of labels
-        yield "classes", f"{path}{column}.names", _distinct_names(getattr(label, "names", None))
+    yield "columns", path + NAMED_COLUMNS_KEY, sorted(features)
+    yield from _label_names(features, path)
+
+
+def _label_names(feature: Any, path: str) -> Iterator[_Names]:
+    """Yield the names of each ``ClassLabel``, however deep it lies in dicts and sequences."""
+    if isinstance(feature, Mapping):
+        for name, inner in feature.items():
+            yield from _label_names(inner, f"{path}{name}.")
+    elif isinstance(feature, list) or hasattr(feature, "feature"):
+        yield from _label_names(feature[0] if isinstance(feature, list) else feature.feature, path)
+    else:
+        yield "classes", f"{path}names", _distinct_names(getattr(feature, "names", None))
 
 
 def _distinct_names(value: Any) -> list[Any]:
@@ -165,7 +181,7 @@ def _distinct_names(value: Any) -> list[Any]:
     names = value.tolist() if hasattr(value, "tolist") else value
     if not isinstance(names, list | tuple) or not all(isinstance(x, str | int) for x in names):
         return []
-    return [*map(str, names)] if len({*names}) == len(names) else []
+    return [*names] if len({*names}) == len(names) else []
 
 
 def save_found_lists(folder: Path, source: object) -> bool:

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.primitives.wording import first_few
 from torchbft.pytorch.joining.inventory import ModelInventory
 from torchbft.pytorch.round.optimizers.inner_optimizer import unwrap_scheduler
 from torchbft.pytorch.round.optimizers.optimizer_state import hookable, max_abs, optimizer_chain
@@ -206,7 +207,7 @@ def _model_warnings(inventory: ModelInventory) -> Iterator[str]:
     if extra := list(_extra_state(inventory)):
         yield (
             f"extra state is not agreed between members or restored after a restart:"
-            f" {_listed(extra)}. Keep values that change during training in buffers"
+            f" {first_few(map(repr, extra))}. Keep values that change during training in buffers"
             " (register_buffer)"
         )
     local = [name for name in inventory.local_buffers if _is_statistic(name)]
@@ -215,7 +216,8 @@ def _model_warnings(inventory: ModelInventory) -> Iterator[str]:
     if wide := [name for name, p in inventory.parameters.items() if p.dtype == torch.float64]:
         yield (
             f"float64 parameters are rounded to float32 when members agree on them:"
-            f" {_listed(wide)}. Call model.float() to train in the precision that is kept"
+            f" {first_few(map(repr, wide))}. Call model.float() to train in the precision that"
+            " is kept"
         )
 
 
@@ -251,8 +253,9 @@ def _optimizer_warnings(
     steps = (getattr(each, "step", None) for outer in optimizers for each in optimizer_chain(outer))
     if not schedulers and any(hasattr(step, "_wrapped_by_lr_sched") for step in steps):
         yield (
-            "the optimizer has a learning-rate scheduler that was not passed to join, so the"
-            " schedule starts over after a restart. Pass it as join(..., scheduler=scheduler)"
+            "the optimizer has a learning-rate scheduler that join has not found, so this member"
+            " cannot continue the schedule after a restart. Pass it as"
+            " join(..., scheduler=scheduler)"
         )
 
 
@@ -263,14 +266,9 @@ def _is_statistic(name: str) -> bool:
 def _local_buffers_warning(names: Sequence[str]) -> str:
     return (
         f"non-persistent buffers change during training, but are not agreed between members or"
-        f" restored after a restart: {_listed(names)}. Register them with persistent=True unless"
-        " they are caches"
+        f" restored after a restart: {first_few(map(repr, names))}. Register them with"
+        " persistent=True unless they are caches"
     )
-
-
-def _listed(names: Iterable[str]) -> str:
-    first, *rest = names
-    return f"{first!r} and {len(rest)} more" if rest else repr(first)
 
 
 class _TrainingWatch:

@@ -2,19 +2,22 @@
 
 The node may be another process (``links.ipc``) or live in this one (``solo``). Calls block and come
 from one thread, in this order: ``start``, then ``next_round``, ``submit``, ``outcome`` and
-``report`` for each round, until one of them returns ``RunOver``. The trainer makes them through
-``links.client``.
+``report`` for each round, until one of them returns ``RunOver``. The trainer waits for replies
+through ``links.client``, which passes them on to all of its ranks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, Protocol, runtime_checkable
+from typing import Literal, NamedTuple, Protocol
 
 from torch import Tensor
 
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.site_metrics import RoundMetrics
+from torchbft.protocols.abstentions import AbstentionCause
+from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
@@ -47,10 +50,10 @@ class RoundStart:
         steps: The inner steps to take. 0 means the run file's.
         offset: With private data, how many samples this member was assigned before. −1 means a
             full round's for each earlier round.
-        ahead: The next round, if this member may begin it before this one's outcome is known. The
-            link must then be a ``PacedLink``.
+        ahead: The next round, if this member may begin it before this one's outcome is known.
         batches: If set, the numbers of batches that a trainer extension holds, which replace the
             samples.
+        has_counted: The ledger has accepted an earlier update of this member.
     """
 
     round: int
@@ -63,6 +66,7 @@ class RoundStart:
     offset: int = -1
     ahead: RoundPlan | None = None
     batches: tuple[int, ...] | None = None
+    has_counted: bool = False
 
 
 @dataclass(frozen=True, eq=False)
@@ -102,7 +106,8 @@ class RunOver:
             cannot continue safely, or ``"stopped"`` if this member left or its node exited.
         reason: An explanation; empty if the run completed all its rounds.
         state: The last agreed state.
-        code: ``"storage"`` if this member halted because its disk failed or is full, else empty.
+        code: ``"storage"`` if this member's disk failed or is full, ``"node-exited"`` if its node
+            crashed or was killed, else empty.
     """
 
     status: Literal["finished", "halted", "stopped"]
@@ -111,25 +116,48 @@ class RunOver:
     code: str = ""
 
 
-class NodeLink(Protocol):
-    """A trainer's connection to its node."""
+class Signals(NamedTuple):
+    """What the node has sent ahead of its next reply.
+
+    Attributes:
+        has_outcome: ``outcome`` would return at once.
+        last_cut_round: The last round that this member should give up.
+        last_closed_round: With overlap, the last submitted round that waits for no further
+            commitment. None if the link cannot tell.
+    """
+
+    has_outcome: bool = False
+    last_cut_round: int = -1
+    last_closed_round: int | None = None
+
+
+class NodeLink:
+    """A trainer's connection to its node.
+
+    This class itself drops every message, so it is the link of a rank that does not talk to the
+    node. Only the calls that return the node's reply block.
+
+    Attributes:
+        jobs: Runs the node's side jobs. None if the node sends none.
+        compares_setup: ``announce_setup`` and ``announce_lists`` have an effect.
+    """
+
+    jobs: JobRunner | None = None
+    compares_setup = False
 
     def start(self, initial: AgreedState) -> AgreedState:
         """Offer this member's initial state, and return the agreed state to continue from.
 
         A member without weights offers a ``StateShard``, which has only the layout.
         """
+        raise NotImplementedError
 
     def next_round(self) -> RoundStart | RunOver:
         """Wait for the next round that this member takes part in."""
+        raise NotImplementedError
 
     def submit(
-        self,
-        round: int,
-        payload: bytes | memoryview,
-        trace_root: bytes,
-        local_root: bytes,
-        seconds: float = 0.0,
+        self, round: int, payload: bytes | memoryview, trace_root: bytes, seconds: float = 0.0
     ) -> None:
         """Submit this member's update.
 
@@ -137,12 +165,38 @@ class NodeLink(Protocol):
             round: The round's number on the ledger.
             payload: The encoded update. A memoryview is valid until ``outcome`` returns.
             trace_root: The 32-byte root of the round's transcript, or zeros without audits.
-            local_root: Ignored; accepted for compatibility.
             seconds: How long the inner steps took.
         """
 
+    def abstain(self, round: int, reason: str) -> None:
+        """Contribute nothing in a round. Called in place of ``submit``; ``outcome`` follows."""
+
+    def give_up(self, round: int, steps: int) -> None:
+        """Abstain, after ``steps`` steps, from a round that ``signals`` has named."""
+
     def outcome(self, round: int) -> RoundOutcome | RunOver:
         """Wait for the end of a round, after ``submit``."""
+        raise NotImplementedError
+
+    def signals(self) -> Signals:
+        """Return what has arrived, for ``overlap`` and ``adaptive_steps``."""
+        return Signals()
+
+    def poll(self, timeout: float = 0.0) -> RunOver | None:
+        """Return how the run ended if it has, waiting up to ``timeout`` seconds for that.
+
+        May be called at any time after ``start``. Between ``submit`` and ``outcome``, that needs
+        overlap.
+        """
+        return None
+
+    def await_reply(self, is_interrupted: Callable[[], bool]) -> bool | None:
+        """Wait until ``next_round`` or ``outcome`` would not block, and return whether that is so.
+
+        Once ``is_interrupted()`` is true, read only the messages that have already arrived. Returns
+        None if the link cannot tell.
+        """
+        return None
 
     def report(
         self,
@@ -157,48 +211,48 @@ class NodeLink(Protocol):
         A framework evaluates later: once the next round has opened, or after ``leave``.
         """
 
-    def leave(self) -> None:
-        """Leave the run. May be called more than once."""
+    def report_training(self, round: int, loss: float) -> None:
+        """Report the mean training loss of a round, before ``submit``."""
 
+    def report_judged_loss(self, round: int, loss: float) -> None:
+        """Report the loss of one batch at the model from which a round started."""
 
-@runtime_checkable
-class ControlLink(Protocol):
-    """Further calls that every link in torchbft offers. A user's own ``NodeLink`` may lack them."""
+    def report_metrics(
+        self, round: int, values: dict[str, float | None], samples: int, *, is_public: bool
+    ) -> None:
+        """Report named metrics of the agreed model after a round. Only public ones are shared."""
 
-    def abstain(self, round: int, reason: str) -> None:
-        """Contribute nothing in a round. Called in place of ``submit``; ``outcome`` follows."""
+    def known_metrics(self) -> Mapping[int, RoundMetrics] | None:
+        """Return the metrics that this member has made or received, if the link keeps them."""
+        return None
 
     def vote_stop(self) -> None:
-        """Vote to end the run early. Does not block; the vote stands until the run ends."""
-
-    def poll(self, timeout: float = 0.0) -> RunOver | None:
-        """Return how the run ended if it has, waiting up to ``timeout`` seconds for that.
-
-        May be called at any time after ``start`` except between ``submit`` and ``outcome``.
-        """
+        """Vote to end the run early. The vote stands until the run ends."""
 
     def announce_data(self, digest: bytes) -> None:
-        """Publish a 32-byte digest of the assigned dataset. Does not block.
+        """Publish a 32-byte digest of the assigned dataset.
 
         Each member's trainer logs a warning that names the members whose digest differs.
         """
 
+    def announce_setup(self, fingerprints: Mapping[str, bytes]) -> None:
+        """Have the node compare this member's setup with the others'.
 
-@runtime_checkable
-class PacedLink(Protocol):
-    """The calls for ``overlap`` and ``adaptive_steps``. Without them, a trainer uses neither.
-
-    With overlap, ``poll`` may also be called between ``submit`` and ``outcome``.
-    """
-
-    def signals(self) -> tuple[bool, int]:
-        """Return whether ``outcome`` would return at once, and the last round to give up, or −1.
-
-        Does not block.
+        Call it once, before the first step. If the member is the odd one, the wait after its first
+        update raises ``ConfigError``. See ``protocols.fingerprints``.
         """
 
-    def give_up(self, round: int, steps: int) -> None:
-        """Abstain from a round after ``steps`` steps, because it takes this member too long."""
+    def announce_lists(self) -> None:
+        """Have the node compare the lists that are now in the member's directory."""
+
+    def announce_optimizer(self, name: str) -> None:
+        """Name the planner's profile for the inner optimizers, on which the node's advice rests."""
+
+    def announce_judging(self, cause: AbstentionCause | None) -> None:
+        """Let the other members know why this one judges no updates, or that it does again."""
+
+    def leave(self) -> None:
+        """Leave the run. May be called more than once."""
 
 
 class TrainerHook(Protocol):

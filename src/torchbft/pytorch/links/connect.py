@@ -155,7 +155,6 @@ class _SpawnedLink(ProcessLink):
         append_record(folder, SiteReport(round, folder.name, values, samples))
 
     def known_metrics(self) -> Mapping[int, RoundMetrics]:
-        """Return the metrics that this member has made or received, by round."""
         return self._metrics.refresh(self._trace.parent)
 
     def leave(self) -> None:

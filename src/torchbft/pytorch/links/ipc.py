@@ -22,7 +22,14 @@ from torchbft.primitives.errors import (
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.printable import printable_record
 from torchbft.protocols.abstentions import AbstentionCause
-from torchbft.pytorch.links.base import RoundOutcome, RoundPlan, RoundStart, RunOver
+from torchbft.pytorch.links.base import (
+    NodeLink,
+    RoundOutcome,
+    RoundPlan,
+    RoundStart,
+    RunOver,
+    Signals,
+)
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.sharding.state_shard import StateShard, encode_header
 from torchbft.tensors.state import AgreedState
@@ -34,8 +41,11 @@ _log = logging.getLogger(__name__)
 _log.addFilter(printable_record)
 
 
-class ProcessLink:
-    """Implements ``NodeLink``, ``ControlLink`` and ``JobLink`` over a socket and shared memory."""
+class ProcessLink(NodeLink):
+    """The link to a node process, over a socket and shared memory."""
+
+    jobs: JobRunner
+    compares_setup = True
 
     def __init__(self, endpoint: ipc.IpcEndpoint) -> None:
         self._endpoint = endpoint
@@ -45,8 +55,7 @@ class ProcessLink:
         """Messages that ``poll`` received ahead of their turn; None is the end of the stream."""
         self._ended: RunOver | None = None
         self._cut = -1
-        self.last_closed_round = -1
-        """With overlap, the last submitted round that waits for no further commitment."""
+        self._closed = -1
         self.jobs = JobRunner(self._finish_job)
 
     def start(self, initial: AgreedState) -> AgreedState:
@@ -71,7 +80,6 @@ class ProcessLink:
         return self._state
 
     def next_round(self) -> RoundStart | RunOver:
-        """See ``NodeLink.next_round``."""
         delivery = self._receive()
         if delivery is None or _ends_run(delivery):
             return self._over(delivery)
@@ -88,21 +96,16 @@ class ProcessLink:
                 positions, later = positions[: -then.samples], positions[-then.samples :]
             ahead = RoundPlan(later, then.steps, then.offset, then.seed)
         rest = (opened.seed, opened.last_accepted, opened.steps, opened.offset, ahead)
-        return RoundStart(opened.round, positions, self._state, peers, *rest, opened.batches)
+        return RoundStart(
+            opened.round, positions, self._state, peers, *rest, opened.batches, opened.has_counted
+        )
 
     def submit(
-        self,
-        round: int,
-        payload: bytes | memoryview,
-        trace_root: bytes,
-        local_root: bytes,
-        seconds: float = 0.0,
+        self, round: int, payload: bytes | memoryview, trace_root: bytes, seconds: float = 0.0
     ) -> None:
-        """See ``NodeLink.submit``."""
         self._send(ipc.SubmitUpdate(round, trace_root, seconds), payload)
 
     def outcome(self, round: int) -> RoundOutcome | RunOver:
-        """See ``NodeLink.outcome``."""
         delivery = self._receive()
         if delivery is None or _ends_run(delivery):
             return self._over(delivery)
@@ -128,68 +131,50 @@ class ProcessLink:
         train_loss: float | None,
         seconds: float = 0.0,
     ) -> None:
-        """See ``NodeLink.report``."""
         self._send(ipc.Evaluation(round, loss, accuracy, train_loss, seconds))
 
     def report_training(self, round: int, loss: float) -> None:
-        """Report the mean training loss of a round, before ``submit``."""
         self._send(ipc.Evaluation(round, None, None, loss, 0.0))
 
     def report_judged_loss(self, round: int, loss: float) -> None:
-        """Report the loss of one batch at the model from which a round started."""
         self._send(ipc.JudgedLoss(round, loss))
 
     def report_metrics(
         self, round: int, values: dict[str, float | None], samples: int, *, is_public: bool
     ) -> None:
-        """Report named metrics of the agreed model after a round. Only public ones are shared."""
         self._send(ipc.NamedMetrics(round, values, samples, is_public))
 
     def abstain(self, round: int, reason: str) -> None:
-        """See ``ControlLink.abstain``."""
         self._send(ipc.Abstain(round, reason[: ipc.MAX_TEXT_CHARS]))
 
     def give_up(self, round: int, steps: int) -> None:
-        """See ``PacedLink.give_up``."""
         self._send(ipc.Abstain(round, "slower than the other members", steps))
 
-    def signals(self) -> tuple[bool, int]:
-        """See ``PacedLink.signals``."""
+    def signals(self) -> Signals:
         while not (self._unread or self._left or self._ended) and self._endpoint.has_message(0):
             self._read()
-        return bool(self._unread), self._cut
+        return Signals(bool(self._unread), self._cut, self._closed)
 
     def vote_stop(self) -> None:
-        """See ``ControlLink.vote_stop``."""
         self._send(ipc.VoteStop())
 
     def announce_data(self, digest: bytes) -> None:
-        """See ``ControlLink.announce_data``."""
         self._send(ipc.DataDigest(digest))
 
     def announce_setup(self, fingerprints: Mapping[str, bytes]) -> None:
-        """Have the node compare this member's setup with the others'. Does not block.
-
-        Call it once, before the first step. If the member is the odd one, the wait after its first
-        update raises ``ConfigError``. See ``protocols.fingerprints``.
-        """
         self._send(ipc.TrainerSetup(cast(ipc.SetupPrints, tuple(fingerprints.items()))))
 
     def announce_lists(self) -> None:
-        """Have the node compare the lists that are now in the member's directory."""
         self._send(ipc.ListsChanged())
 
     def announce_optimizer(self, name: str) -> None:
-        """Name the planner's profile for the inner optimizers, on which the node's advice rests."""
         self._send(ipc.OptimizerKind(name))
 
     def announce_judging(self, cause: AbstentionCause | None) -> None:
-        """Let the other members know why this one judges no updates, or that it does again."""
         self._send(ipc.JudgeStatus(cause))
 
     def poll(self, timeout: float = 0.0) -> RunOver | None:
-        """See ``ControlLink.poll``."""
-        self.jobs.run_share(lambda: not timeout and self.signals()[0])
+        self.jobs.run_share(lambda: not timeout and self.signals().has_outcome)
         deadline = time.monotonic() + timeout
         while self._ended is None and not self._left:
             if self._unread and _ends_run(self._unread[-1]):
@@ -216,10 +201,6 @@ class ProcessLink:
             self._endpoint.close()
 
     def await_reply(self, is_interrupted: Callable[[], bool]) -> bool:
-        """Wait until ``next_round`` or ``outcome`` would not block, and return whether that is so.
-
-        Once ``is_interrupted()`` is true, read only the messages that have already arrived.
-        """
         while not (self._unread or self._left or self._ended):
             if is_interrupted() and not self._endpoint.has_message(0):
                 return False
@@ -240,7 +221,7 @@ class ProcessLink:
         elif delivery is not None and isinstance(delivery.message, ipc.CutRound):
             self._cut = delivery.message.round
         elif delivery is not None and isinstance(delivery.message, ipc.CommitsClosed):
-            self.last_closed_round = delivery.message.round
+            self._closed = delivery.message.round
         elif delivery is not None and isinstance(delivery.message, ipc.StartJob):
             self.jobs.add(delivery.message.kind, delivery.take(), delivery.message.age)
         else:
@@ -260,7 +241,8 @@ class ProcessLink:
 
     def _over(self, delivery: ipc.IpcDelivery | None) -> RunOver:
         if delivery is None:
-            self._ended = self._ended or RunOver("stopped", NODE_ENDED, self._last_state())
+            if self._ended is None:
+                self._ended = RunOver("stopped", NODE_ENDED, self._last_state(), "node-exited")
             return self._ended
         message = cast(ipc.EndRun, delivery.message)
         if delivery.blobs:

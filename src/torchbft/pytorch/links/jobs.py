@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 import torch
@@ -262,13 +262,6 @@ def _log_failure(kind: str, error: Exception) -> str:
     is_expected = isinstance(error, TorchbftError)
     _log.warning("a side job (%s) failed: %s", kind, error, exc_info=not is_expected)
     return f"{type(error).__name__}: {error}"
-
-
-@runtime_checkable
-class JobLink(Protocol):
-    """A link whose node sends side jobs."""
-
-    jobs: JobRunner
 
 
 @contextmanager

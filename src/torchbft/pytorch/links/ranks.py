@@ -30,8 +30,9 @@ from torchbft.pytorch.links.base import (
     RoundPlan,
     RoundStart,
     RunOver,
+    Signals,
 )
-from torchbft.pytorch.links.client import NodeClient, Signals
+from torchbft.pytorch.links.client import NodeClient
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.sharding.box import Split
 from torchbft.pytorch.sharding.ranks import Ranks
@@ -49,8 +50,8 @@ _REPLY_TYPES = {kind.__name__: kind for kind in (RoundStart, RoundOutcome, RunOv
 class RankClient(NodeClient):
     """The node, as every rank of a job sees it.
 
-    Calls that return something are collective. The others take effect on rank 0 only. If some
-    tensor is sharded, the other ranks get a ``StateShard``, and otherwise the whole state.
+    Its methods are collective. If some tensor is sharded, the other ranks get a ``StateShard``, and
+    otherwise the whole state.
 
     Args:
         link: The link to the node on rank 0, and None on all other ranks.
@@ -68,7 +69,6 @@ class RankClient(NodeClient):
         self.jobs = JobRunner(own_jobs.reply, ranks)
         # Only rank 0 knows what its link offers, and all ranks must take the same branches.
         self.sends_jobs = True
-        self.has_control = True
         self.compares_setup = True
         self._splits = splits
         self._is_sharded = not all(split.is_replicated for split in splits.values())
@@ -88,12 +88,12 @@ class RankClient(NodeClient):
         return cast(RoundOutcome | RunOver, self._work_until(lambda node: node.outcome(round)))
 
     def signals(self) -> Signals:
-        """See ``PacedLink.signals``. It costs one small broadcast."""
+        """See ``NodeLink.signals``. It costs one small broadcast."""
         own_signals = super().signals
         return Signals(*self._share(lambda: tuple(own_signals())))
 
     def poll(self, timeout: float = 0.0) -> RunOver | None:
-        """See ``ControlLink.poll``. Without a timeout, only run overdue jobs.
+        """See ``NodeLink.poll``. Without a timeout, only run overdue jobs.
 
         A broadcast after every step would cost more than learning of the run's end at the next
         exchange.
@@ -111,7 +111,7 @@ class RankClient(NodeClient):
 
     def _wait(self, call: Callable[[NodeLink], Any]) -> Any:
         """Return the node's reply on rank 0. Losing a rank ends the wait, by leaving the run."""
-        return self.ranks.lead(lambda: call(self._own_link), on_loss=self.leave)
+        return self.ranks.lead(lambda: call(self.link), on_loss=self.link.leave)
 
     def _work_until(self, call: Callable[[NodeLink], Any]) -> Any:
         """Run side jobs until the node replies to ``call``, and return the reply on every rank."""
@@ -128,7 +128,7 @@ class RankClient(NodeClient):
 
     def _is_reply_ready(self, is_interrupted: Callable[[], bool]) -> bool:
         """See ``await_reply``. A link that cannot tell is asked once no job is left."""
-        is_ready = self.await_reply(is_interrupted)
+        is_ready = self.link.await_reply(is_interrupted)
         return not self._has_jobs() if is_ready is None else is_ready
 
     def _share(self, action: Callable[[], Any]) -> Any:

@@ -35,7 +35,7 @@ from torchbft.pytorch.loading.workers import ReadOptions, RoundLoader
 from torchbft.pytorch.randomness import seed_all
 from torchbft.pytorch.reporting.notices import Notices
 from torchbft.pytorch.round.cycle import RoundCycle
-from torchbft.pytorch.round.script.privacy import NOT_POISSON, random_samplers
+from torchbft.pytorch.round.script.privacy import random_samplers, sampling_error
 from torchbft.pytorch.sharding.ranks import Ranks
 
 COMPARED_SAMPLES = 4
@@ -134,18 +134,21 @@ class MemberData:
         node = self._cycle.node
         check_dataset(dataset, samples=data.samples, digest=data.digest)
         compared = not data.digest and self._run.format.compares_digests and self._share[0] == 0
-        if compared and node.has_control and (digest := content_digest(dataset)):
-            node.announce_data(digest)
+        if compared and (digest := content_digest(dataset)):
+            node.link.announce_data(digest)
         return feed
 
     def check_sampling(self, source: object) -> None:
-        """Make a private member's sampling secret, or warn that it is not."""
+        """Make a private member's sampling secret. Raises MisuseError if it is not Poisson.
+
+        A wrapper such as ``tqdm`` hides its loader, so it is checked when the round ends.
+        """
         if (secrets := self._cycle.script.secrets) is None:
             return
         if samplers := random_samplers(source):
             secrets.include(samplers)
-        else:
-            self._notices.once(NOT_POISSON)
+        elif hasattr(source, "batch_sampler") or hasattr(source, "__getitem__"):
+            raise sampling_error()
 
     def positions(self, samples: int) -> Sequence[int]:
         """Return this process's sample indices in the open round."""
@@ -154,7 +157,7 @@ class MemberData:
         positions = start.positions
         if positions is None or self._private:
             seed = private_seed(self._run, self._peer)
-            count = self._cycle.round_batches * self._run.training.batch_size
+            count = self._cycle.position.round_batches * self._run.training.batch_size
             positions = own_positions(samples, start.round, count, seed, start.offset)
         return part_of(positions, self._run.training.batch_size, *self._share)
 
@@ -167,7 +170,7 @@ class MemberData:
         self.check_sampling(source)
         if passes.has_position and is_visible:
             script.keep_data(passes, source)
-        elif 0 < self._cycle.round < self._run.training.rounds and not script.is_private:
+        elif 0 < self._cycle.position.round < self._run.training.rounds and not script.is_private:
             self._notices.once(
                 "the position in this loader or stream is not saved, so it starts a new pass. To"
                 " keep it, use one with state_dict, such as torchdata's StatefulDataLoader"
@@ -190,7 +193,7 @@ class MemberData:
                 f"the loader's batch_size is {own_size}, but the run file's is {self._batch_size}"
                 " per process; this member trains with the loader's"
             )
-        passes = Passes.of(source, self._cycle.round)
+        passes = Passes.of(source, self._cycle.position.round)
         self.keep_position(passes, source, is_visible=not options.workers)
         read = partial(self._collated, passes, source, options)
         if is_batched:

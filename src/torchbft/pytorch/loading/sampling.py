@@ -45,20 +45,20 @@ class RoundBatchSampler(Sampler[list[int]]):
         self._whole_passes = 0
 
     def __len__(self) -> int:
-        return self._cycle.round_batches
+        return self._cycle.position.round_batches
 
     def __iter__(self) -> Iterator[list[int]]:
         is_open = self._begin()  # first, since it may attach another cycle
         cycle = self._cycle
-        if is_open and self.served == cycle.ledger_round and self._whole_passes:
+        if is_open and self.served == cycle.position.ledger_round and self._whole_passes:
             self._finish_round()
         if not self._begin():
             return iter(())
-        if self.served != cycle.ledger_round:
-            self.served, self._whole_passes = cycle.ledger_round, 0
+        if self.served != cycle.position.ledger_round:
+            self.served, self._whole_passes = cycle.position.ledger_round, 0
         if not self._trained():
             cycle.seed("loader")  # the DataLoader draws its workers' seed next
-        return self._pass(cycle.ledger_round)
+        return self._pass(cycle.position.ledger_round)
 
     def _finish_round(self) -> None:
         """Handle a round whose batches are used up although it is still open."""
@@ -85,7 +85,7 @@ class RoundBatchSampler(Sampler[list[int]]):
                 or cycle.interruptions != interruptions
             ):
                 return
-            if cycle.ledger_round != round:
+            if cycle.position.ledger_round != round:
                 raise MisuseError(
                     "the round ended before its batches were used",
                     where="swarm.batch_sampler",

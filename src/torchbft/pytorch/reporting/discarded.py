@@ -8,6 +8,7 @@ from collections.abc import Iterable
 import torch
 
 from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.wording import first_few
 from torchbft.tensors.compression import BaseCodec
 from torchbft.tensors.compression.mask import MaskCodec
 from torchbft.tensors.layout import StateLayout
@@ -95,7 +96,6 @@ class DiscardWarnings:
             )  # fmt: skip
 
     def _first_time(self, names: Iterable[str]) -> str:
-        if not (new := [name for name in names if name not in self._named]):
-            return ""
+        new = [name for name in names if name not in self._named]
         self._named.update(new)
-        return f"{new[0]!r} and {len(new) - 1} more" if new[1:] else repr(new[0])
+        return first_few(map(repr, new))

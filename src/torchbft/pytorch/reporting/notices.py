@@ -13,7 +13,7 @@ from torchbft.primitives.console import print_status
 from torchbft.primitives.diversity import corrections_advice
 from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
-from torchbft.primitives.telemetry import SEAT_ENDED, VOTED_OUT, RelayOutage
+from torchbft.primitives.telemetry import RelayOutage
 from torchbft.primitives.timers import poll_while_slow, warn_if_slow
 from torchbft.pytorch.links.base import RoundOutcome, RunOver
 from torchbft.pytorch.reporting.contribution import describe_contribution
@@ -203,7 +203,7 @@ class Notices:
         return self._peer in outcome.dropped
 
     def ended(self, over: RunOver, done: int) -> None:
-        """Warn of a run that ended before its last round."""
+        """Warn of a run that finished before its last round."""
         if self._folder is None:
             return
         if over.status == "finished" and over.reason and self._run.is_gossip:
@@ -211,16 +211,6 @@ class Notices:
         elif over.status == "finished" and over.reason:
             rounds = self._run.training.rounds
             _log.warning("the run ended after %d of %d rounds: %s", done, rounds, over.reason)
-        elif over.reason in (SEAT_ENDED, VOTED_OUT):
-            _log.warning("%s, after %d rounds; the run goes on without it", over.reason, done)
-        elif over.status != "finished":
-            why = f" ({over.reason})" if over.reason else ""
-            again = ", and start again to resume" if over.status == "stopped" else ""
-            _log.warning(
-                "the run %s before it finished%s: the model has the weights after %d of %d rounds;"
-                " see %s%s",
-                over.status, why, done, self._run.training.rounds, self._folder / "node.log", again,
-            )  # fmt: skip
 
     def left(self, done: int) -> None:
         """Warn that the loop left a run that is still in progress."""

@@ -6,50 +6,26 @@ Both kinds of training loop in ``session.py`` drive this one cycle. It knows not
 
 from __future__ import annotations
 
-import dataclasses
-import math
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 
-from torch import Tensor
-
-from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.runspec import RunSpec
-from torchbft.primitives.timers import warn_if_slow
-from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
-from torchbft.pytorch.links.client import NodeClient, Signals
+from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver, Signals
+from torchbft.pytorch.links.client import NodeClient
 from torchbft.pytorch.randomness import RoundRandomness
-from torchbft.pytorch.reporting.notices import Notices
-from torchbft.pytorch.reporting.progress import MetricsSink, ProgressBar
-from torchbft.pytorch.round.evaluation import AgreedRound, Evaluations
+from torchbft.pytorch.round.evaluation import Evaluations
 from torchbft.pytorch.round.local_round import Contribution, LocalRound
-from torchbft.pytorch.round.measurement import Measurement, read_measured
 from torchbft.pytorch.round.overlap import Overlap, SubmittedRound
 from torchbft.pytorch.round.phases import TrainerEvent, TrainerPhase, next_phase
+from torchbft.pytorch.round.position import RunPosition
+from torchbft.pytorch.round.reports import Reporters, RoundReports
 from torchbft.pytorch.round.script.state import ScriptState
+from torchbft.pytorch.round.stop_vote import StopVote
+from torchbft.pytorch.round.weights import WeightState
 from torchbft.tensors.state import AgreedState
 
-STOP_SECONDS = 60.0
-"""How long a member that voted to stop waits for the other votes before it leaves."""
-
-STOP_NOTICE_SECONDS = 2.0
-"""That wait is reported once it lasts this long."""
-
-REVIEW_SHARE = 0.75
-"""The part of that wait in which screening may still try and repair the last model."""
-
-_POLL_SECONDS = 0.1
 _EARLY_POLL_SECONDS = 0.01
-
-
-@dataclasses.dataclass(frozen=True)
-class Reporters:
-    """Where a session's warnings, progress and metrics go."""
-
-    notices: Notices
-    bar: ProgressBar
-    metrics: MetricsSink
 
 
 class RoundCycle:
@@ -69,16 +45,15 @@ class RoundCycle:
         node: As given.
         script: As given.
         phase: Where the member is in its round.
-        state: The latest agreed state.
+        position: Where it is in the run.
         start: The open round, or None unless ``phase.is_open``.
         over: How the run ended for this member, once that is known.
-        round: The round in progress as users count it, which may leave out void rounds.
-        ledger_round: The same round as the ledger numbers it.
-        round_batches: The number of batches in that round.
-        losses: The training losses that the loop has recorded in it.
+        is_abandoned: The script left before that, so an unfinished run is no error.
         interruptions: How many rounds have ended before their last batch.
         randomness: The global generators.
         evaluations: The script's callbacks.
+        reports: Shows them each new agreed model.
+        stop_vote: The member's vote to end the run early.
     """
 
     def __init__(
@@ -100,20 +75,16 @@ class RoundCycle:
         self._rank = rank
         self._seeded = seeded
         self._overlap = Overlap(node, work, run.training.rounds)
-        self._has_voted = False
         self._holds_link = False
         self._steps_began = 0.0
 
         self.node = node
         self.script = script
         self.phase = TrainerPhase.BETWEEN
-        self.state = state
+        self.position = RunPosition(run, state)
         self.start: RoundStart | None = None
         self.over: RunOver | None = None
-        self.round = self._completed_rounds()
-        self.ledger_round = state.round
-        self.round_batches = run.training.inner_steps * run.training.accumulate
-        self.losses: list[Tensor | float] = []
+        self.is_abandoned = False
         self.interruptions = 0
         self.randomness = RoundRandomness(work.model)
         self.evaluations = Evaluations(
@@ -126,16 +97,20 @@ class RoundCycle:
             seeded=seeded,
             is_private=script.is_private,
         )
+        self.reports = RoundReports(
+            run, self.position, reporters, self.evaluations, script if seeded else None
+        )
+        self.stop_vote = StopVote(run, node, self._notices)
 
         work.resume(state)
-        self._notices.resumed(self.round)
+        self._notices.resumed(self.position.round)
 
     @property
     def inner_step(self) -> int:
         """The step of the run at which the round in progress began."""
         if self._overlap.deferred is None:
-            return self.state.inner_step
-        return self.state.inner_step + self._run.training.inner_steps
+            return self.position.state.inner_step
+        return self.position.state.inner_step + self._run.training.inner_steps
 
     def awaits_weights(self) -> bool:
         """Return whether the model's weights are of no further use, because an outcome is due."""
@@ -143,9 +118,9 @@ class RoundCycle:
 
     def describe_position(self) -> str:
         """Return how far the round has got, for a progress line. Any thread may call it."""
-        rounds = f"round {self.round} of {self._run.training.rounds}"
-        if self.phase.is_open and self._work.batches < self.round_batches:
-            return f"{rounds}, {self._work.batches} of {self.round_batches} batches done"
+        rounds = f"round {self.position.round} of {self._run.training.rounds}"
+        if self.phase.is_open and self._work.batches < self.position.round_batches:
+            return f"{rounds}, {self._work.batches} of {self.position.round_batches} batches done"
         return f"{rounds}, exchanging and judging the updates"
 
     def _enter(self, event: TrainerEvent, start: RoundStart | None = None) -> None:
@@ -159,8 +134,8 @@ class RoundCycle:
         """Return the open round, waiting for the next if there is none; None once it is over."""
         if self.phase is TrainerPhase.LEFT:
             self._enter(TrainerEvent.END)
-            self.over = RunOver("stopped", "this peer left", self.state)
-            self._work.load(self.state)
+            self.over = RunOver("stopped", "this peer left", self.position.state)
+            self._work.load(self.position.state)
         elif self.phase is TrainerPhase.DEFERRED:
             self._open_ahead()
         elif not self.phase.is_open and self.over is None:
@@ -174,27 +149,28 @@ class RoundCycle:
             self._end(start)
             return
         self._enter(TrainerEvent.OPEN, start)
-        self.state = start.state
-        self.ledger_round = start.round
-        self.round = self._run.format.rounds_used(start.round, self._completed_rounds())
+        self.position.state = start.state
+        self.position.ledger_round = start.round
+        completed = self.position.completed_rounds
+        self.position.round = self._run.format.rounds_used(start.round, completed)
         self._notices.opened(start.round)
-        self.script.begin(start.state.inner_step)
+        self.script.begin(start.state.inner_step, has_counted=start.has_counted)
         self._work.begin(start)
         self._start_steps(start)
 
     def _open_ahead(self) -> None:
-        start = self._overlap.run_ahead(self.state)
+        start = self._overlap.run_ahead(self.position.state)
         self._enter(TrainerEvent.OPEN, start)
-        self.ledger_round = start.round
-        self.round += 1
+        self.position.ledger_round = start.round
+        self.position.round += 1
         self._work.run_ahead(start)
         self.script.kept.run_ahead()
         self._start_steps(start)
 
     def _start_steps(self, start: RoundStart) -> None:
         training = self._run.training
-        self.round_batches = (start.steps or training.inner_steps) * training.accumulate
-        self.losses.clear()
+        self.position.round_batches = (start.steps or training.inner_steps) * training.accumulate
+        self.position.losses.clear()
         self.script.steps.begin_round()
         if self.script.secrets is not None:
             self.script.secrets.renew(self._rank)
@@ -207,11 +183,12 @@ class RoundCycle:
         """Count trained batches. Exchange after a round's last one, and detect a finished run."""
         for _ in range(batches):
             self._work.batch_done()
+        position = self.position
         done = self._work.batches
-        latest_loss = self.losses[-1] if self.losses else None
-        self._reporters.bar.advance(self.round, done / self.round_batches, latest_loss)
+        latest_loss = position.losses[-1] if position.losses else None
+        self._reporters.bar.advance(position.round, done / position.round_batches, latest_loss)
 
-        if done >= self.round_batches:
+        if done >= position.round_batches:
             self.exchange()
         elif (over := self.node.poll()) is not None:
             self._end(over)
@@ -224,14 +201,15 @@ class RoundCycle:
         if not (training.is_adaptive or training.is_overlapped):
             return  # with several ranks, asking costs a broadcast
         signals = self._await_slower_members()
+        is_cut = signals.last_cut_round >= self.position.ledger_round
         if self.phase is TrainerPhase.AHEAD and signals.has_outcome:
             self._merge()
-        elif self.phase is TrainerPhase.TRAINING and signals.last_cut_round >= self.ledger_round:
+        elif self.phase is TrainerPhase.TRAINING and is_cut:
             self._give_up()
 
     def _await_slower_members(self) -> Signals:
         """Keep a head start short, and return the node's signals."""
-        share = self._work.batches / self.round_batches
+        share = self._work.batches / self.position.round_batches
         if not self._overlap.is_early(signals := self.node.signals(), share):
             return signals
         paused_at = time.perf_counter()
@@ -258,7 +236,8 @@ class RoundCycle:
             return
         if optimizers:
             # A void round is what rolls the optimizers and schedulers back.
-            void = RoundOutcome(start.round, accepted=False, void=True, reason="", state=self.state)
+            state = self.position.state
+            void = RoundOutcome(start.round, accepted=False, void=True, reason="", state=state)
             self._work.settle(void)
             self._work.begin(start)
             self._start_steps(start)
@@ -267,14 +246,14 @@ class RoundCycle:
             self.seed("train")
 
     def suspend(self) -> None:
-        """Load the agreed weights while no loop runs. ``LocalRound.unsuspend`` undoes this."""
+        """Load the agreed weights while no loop runs. ``ModelWeights.unsuspend`` undoes this."""
         if self.phase.is_open:
-            self._work.suspend()
+            self._work.weights.suspend()
 
     def is_at_last_batch(self, batches: int = 1) -> bool:
         """Return whether so many batches in progress are the last ones of the whole run."""
-        is_last_round = self.phase.is_open and self.round + 1 == self._run.training.rounds
-        return is_last_round and self._work.batches + batches == self.round_batches
+        is_last_round = self.phase.is_open and self.position.round + 1 == self._run.training.rounds
+        return is_last_round and self._work.batches + batches == self.position.round_batches
 
     # Closing a round
 
@@ -298,26 +277,31 @@ class RoundCycle:
         seconds = time.perf_counter() - self._steps_began
         made = self._finish()
         submitted = self._close(seconds, abstained=bool(made.fault))
-        if (train_loss := self._mean_loss()) is not None:
-            self.node.report_training(self.ledger_round, train_loss)
+        number = self.position.ledger_round
+        if (train_loss := self.position.mean_loss()) is not None:
+            self.node.link.report_training(number, train_loss)
         if made.fault:
-            self._notices.abstained(self.ledger_round, made.fault)
+            self._notices.abstained(number, made.fault)
         if made.is_empty:
             self._notices.unchanged()
-        self.node.submit(self.ledger_round, made.payload, made.trace_root, seconds, made.fault)
+        if made.fault:
+            self.node.link.abstain(number, made.fault)
+        else:
+            self.node.link.submit(number, made.payload, made.trace_root, seconds)
         self._work.end_steps()
         return submitted
 
     def _finish(self) -> Contribution:
         """Return the open round's contribution, once all that a restart needs is on disk."""
-        self.script.report_undone(self._work.revert(self.script.withheld()))
-        fault = self.script.finish(self.state.inner_step)
+        self.script.report_undone(self._work.weights.revert(self.script.withheld()))
+        fault = self.script.finish(self.position.state.inner_step)
         return Contribution(b"", fault=fault) if fault else self._work.finish()
 
     def _give_up(self) -> None:
         """Abstain from the open round, because the other members will not wait for it."""
         self._notices.gave_up()
-        self.node.give_up(self.ledger_round, self._work.batches // self._run.training.accumulate)
+        steps = self._work.batches // self._run.training.accumulate
+        self.node.link.give_up(self.position.ledger_round, steps)
         self.interruptions += 1
         self._work.weights.hold()  # a side job may now overwrite the weights
         submitted = self._close(time.perf_counter() - self._steps_began, abstained=True)
@@ -327,7 +311,8 @@ class RoundCycle:
 
     def _close(self, seconds: float, *, abstained: bool) -> SubmittedRound:
         assert self.start is not None, "a round is open"
-        submitted = SubmittedRound(self.start, self.round, seconds, list(self.losses), abstained)
+        losses = list(self.position.losses)
+        submitted = SubmittedRound(self.start, self.position.round, seconds, losses, abstained)
         self._enter(TrainerEvent.SUBMIT)
         return submitted
 
@@ -343,32 +328,24 @@ class RoundCycle:
     def _settle(self, submitted: SubmittedRound, outcome: RoundOutcome) -> None:
         """Load the agreed model after a round, and report that round."""
         # With overlap the counters have moved on, and the callbacks must see this round's.
-        self.state = outcome.state
-        self.round = submitted.round
-        self.ledger_round = submitted.start.round
-        self.losses = submitted.losses
-        self._work.is_watched = (
-            bool(self.evaluations.on_round) or self._reporters.metrics.is_user_code
-        )
+        self.position.state = outcome.state
+        self.position.round = submitted.round
+        self.position.ledger_round = submitted.start.round
+        self.position.losses = submitted.losses
+        self._work.weights.is_watched = self.reports.may_read_model
         self._work.settle(outcome)
         self._enter(TrainerEvent.SETTLE)  # before the callbacks, which may leave
-        self._notices.settled(self.ledger_round, outcome, abstained=submitted.abstained)
+        self._notices.settled(self.position.ledger_round, outcome, abstained=submitted.abstained)
         if outcome.void:
             self.script.after_void()
-            return
-        has_counted = outcome.accepted and not self._notices.is_dropped(outcome)
-        metrics = {"accepted": float(has_counted), "train_seconds": submitted.seconds}
-        if outcome.members:
-            metrics["accepted_members"] = len(outcome.members) - len(outcome.dropped)
-        if self._run.training.is_adaptive:
-            metrics["inner_steps"] = submitted.start.steps or self._run.training.inner_steps
-        self._report_round(metrics)
+        else:
+            self.reports.after_round(submitted, outcome)
 
     def _merge(self) -> None:
         """Settle the deferred round, and continue the open one from the new agreed model."""
         paused_at = time.perf_counter()
-        ahead_round = self.ledger_round
-        ahead_losses = self.losses
+        ahead_round = self.position.ledger_round
+        ahead_losses = self.position.losses
         self._enter(TrainerEvent.MERGE)
         submitted = self._overlap.take_deferred()
         outcome = self._await_outcome(submitted)
@@ -387,40 +364,15 @@ class RoundCycle:
         start = self._overlap.next_round()
         assert isinstance(start, RoundStart), "the head start is kept"
         self._enter(TrainerEvent.OPEN, start)
-        self.state = start.state
-        self.ledger_round = start.round
-        self.round = self._completed_rounds()
-        self.losses = ahead_losses
+        self.position.state = start.state
+        self.position.ledger_round = start.round
+        self.position.round = self.position.completed_rounds
+        self.position.losses = ahead_losses
         self._work.begin(start)
         self.seed("merged")  # "train" would repeat the numbers of the round's first steps
         self._steps_began += time.perf_counter() - paused_at
 
     # Ending
-
-    def vote_stop(self) -> None:
-        """Vote to end the run. See ``Swarm.stop``."""
-        if not (self._run.format.has_stop_votes and self.node.has_control):
-            reason = (
-                "the run file has version 1"
-                if not self._run.format.has_stop_votes
-                else f"{type(self.node.link).__name__} does not implement ControlLink"
-            )
-            raise MisuseError(
-                f"this run cannot be stopped by vote: {reason}",
-                where="swarm.stop",
-                hint="leave the loop with break at every member",
-                code="stop-unsupported",
-            )
-        if self.phase is TrainerPhase.LEFT:
-            raise MisuseError(
-                "this member has left the run and cannot vote",
-                where="swarm.stop",
-                hint="call swarm.stop() before break or leave()",
-                code="left-run",
-            )
-        if self.over is None and not self._has_voted:
-            self._has_voted = True
-            self.node.vote_stop()
 
     def leave(self) -> None:
         """Load the agreed weights, restore the generators and close the link. Idempotent."""
@@ -428,23 +380,25 @@ class RoundCycle:
         if before.has_left:
             return
         self._enter(TrainerEvent.LEAVE)
+        self.is_abandoned = self.over is None
         with ExitStack() as cleanup:
-            if self.over is not None or self.round:
+            if self.over is not None or self.position.round:
                 cleanup.callback(self._notices.closed)
             if not (self._holds_link and before is TrainerPhase.OVER):
-                cleanup.callback(self.node.leave)
+                cleanup.callback(self.node.link.leave)
             cleanup.callback(self._reporters.metrics.close)
             cleanup.callback(self._reporters.bar.close)
             cleanup.callback(self.randomness.restore)
             cleanup.callback(self.script.close)
             cleanup.callback(self._work.cooldown.end)
-            if before.has_local_progress or self._work.is_stale:
-                self._work.load(self.state)
+            if before.has_local_progress or self._work.weights.state is WeightState.STALE:
+                self._work.load(self.position.state)
             # A link cannot be polled while it owes an outcome that was not deferred.
-            if self._has_voted and before not in (TrainerPhase.SUBMITTED, TrainerPhase.OVER):
-                self._await_stop()
+            if self.stop_vote.is_cast and before not in (TrainerPhase.SUBMITTED, TrainerPhase.OVER):
+                if (over := self.stop_vote.await_end(self.position.completed_rounds)) is not None:
+                    self._end(over)
             elif before.has_local_progress:
-                self._notices.left(self._completed_rounds())
+                self._notices.left(self.position.completed_rounds)
 
     @contextmanager
     def holding_link(self) -> Iterator[None]:
@@ -454,84 +408,17 @@ class RoundCycle:
             yield
         finally:
             if self._holds_link and self.phase.has_left:
-                self.node.leave()
+                self.node.link.leave()
             self._holds_link = False
-
-    def _await_stop(self) -> None:
-        """Stay until the run ends: the node's vote could be lost, and the model needs judges."""
-        self.node.jobs.is_paused = False
-        waiting = f"waiting up to {STOP_SECONDS:.0f} s for a quorum to vote to stop"
-        with warn_if_slow(STOP_NOTICE_SECONDS, lambda: self._notices.once(waiting)):
-            over = self._judge_until_over(REVIEW_SHARE * STOP_SECONDS)
-            if over is None and self._run.screening:
-                self.node.vote_stop()  # a second vote asks to end without the review or its repair
-            over = over or self._judge_until_over((1 - REVIEW_SHARE) * STOP_SECONDS)
-        if over is not None:
-            self._end(over)
-            return
-        self._notices.once(
-            "too few members voted to stop, so the run continues without this member;"
-            f" the model holds the agreed weights after {self._completed_rounds()} rounds"
-        )
-
-    def _judge_until_over(self, seconds: float) -> RunOver | None:
-        """Wait for the run's end. The time of this member's own judging does not count."""
-        for _ in range(math.ceil(seconds / _POLL_SECONDS)):
-            if (over := self.node.poll(_POLL_SECONDS)) is not None:
-                return over
-        return None
 
     def _end(self, over: RunOver) -> None:
         self._enter(TrainerEvent.END)
         self.over = over
-        self.state = over.state
+        self.position.state = over.state
         self._overlap.deferred = None
         self._work.end(over)
         if over.status == "finished" and over.state.inner_step:
             if self._run.format.repeats_void_rounds:
-                self.ledger_round = over.state.round - 1
-            if over.state.inner_step > self.evaluations.latest_step:
-                self._report_round({"accepted": 0.0})  # the run ended ahead of this member
-            last = self._completed_rounds() - 1
-            self.evaluations.after_run(AgreedRound(last, self.ledger_round, over.state.inner_step))
-        self._notices.ended(over, self._completed_rounds())
-
-    # Reporting
-
-    def report_evaluation(self, loss: float, accuracy: float | None) -> None:
-        """Like ``report_measurement``, for a loss and an accuracy."""
-        self.report_measurement(read_measured((loss, accuracy), self._notices.once))
-
-    def report_measurement(self, found: Measurement) -> None:
-        """Report a framework's evaluation of the agreed model. Works after ``leave``."""
-        state = self.state
-        agreed = AgreedRound(self._completed_rounds() - 1, state.round - 1, state.inner_step)
-        self.evaluations.report(agreed, found)
-
-    def _report_round(self, own: dict[str, float]) -> None:
-        """Run the callbacks on a new agreed model, then update the metrics and the bar."""
-        round = self._run.format.rounds_used(self.ledger_round, self._completed_rounds() - 1)
-        agreed = AgreedRound(round, self.ledger_round, self.state.inner_step)
-        train_loss = self._mean_loss()
-        is_watched = self._seeded and self.evaluations.on_round  # a task only evaluates
-        with self.script.around_callbacks(agreed.inner_step) if is_watched else nullcontext():
-            measured = self.evaluations.after_round(agreed, train_loss)
-        metrics = {"round": round, **own}
-        metrics |= {name: value for name, value in measured.items() if name not in metrics}
-        if train_loss is not None:
-            metrics["train_loss"] = train_loss
-        accepted = ""
-        if (count := metrics.get("accepted_members")) is not None:
-            accepted = f"{count}/{max(count, len(self._run.contributors))}"
-            accepted += "" if count else ", model unchanged"
-        shown_loss = metrics.get("train_loss", metrics.get("loss"))
-        self._reporters.bar.finish_round(round, shown_loss, accepted)
-        self._reporters.metrics.write(metrics)
-
-    def _mean_loss(self) -> float | None:
-        return sum(map(float, self.losses)) / len(self.losses) if self.losses else None
-
-    def _completed_rounds(self) -> int:
-        """Return the number of rounds that have changed the agreed model."""
-        counted = self.state.inner_step // self._run.training.inner_steps
-        return self._run.format.rounds_used(self.state.round, counted)
+                self.position.ledger_round = over.state.round - 1
+            self.reports.after_run(over)
+        self._notices.ended(over, self.position.completed_rounds)

@@ -13,8 +13,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.site_metrics import RoundMetrics
 from torchbft.pytorch.links.client import NodeClient
 from torchbft.pytorch.randomness import RoundRandomness
-from torchbft.pytorch.round.measurement import Measured as Measured
-from torchbft.pytorch.round.measurement import Measurement, read_measured
+from torchbft.pytorch.round.measurement import Measured, Measurement, read_measured
 
 OWN_REPORT_SECONDS = 5.0
 """How long the node may take to store this member's own report."""
@@ -121,13 +120,13 @@ class Evaluations:
 
     def site_metrics(self, me: str, round: int | None, timeout: float) -> RoundMetrics | None:
         """See ``Swarm.site_metrics``."""
-        if (known := self._node.known_metrics()) is None:
+        if (known := self._node.link.known_metrics()) is None:
             return None
         if round is None:
             round = max(known, default=0) if self._reported_round is None else self._reported_round
         began = time.monotonic()
         while True:
-            found = (self._node.known_metrics() or {}).get(round)
+            found = (self._node.link.known_metrics() or {}).get(round)
             waited = time.monotonic() - began
             lacks_own = round == self._reported_round and not (found and me in found.sites)
             is_complete = found is not None and not (found.missing or lacks_own)
@@ -142,7 +141,7 @@ class Evaluations:
     ) -> None:
         if (loss := found.loss) is not None:
             self._evaluated_step = agreed.inner_step
-            self._node.report(agreed.ledger_round, loss, found.accuracy, train_loss, seconds)
+            self._node.link.report(agreed.ledger_round, loss, found.accuracy, train_loss, seconds)
 
     def _report_metrics(self, agreed: AgreedRound, found: Measurement, *, is_public: bool) -> None:
         values = found.reportable(self._warn)
@@ -156,7 +155,9 @@ class Evaluations:
                 " if their data needs no protection, use swarm.on_round(function, public=True)"
             )
         self._reported_round = agreed.ledger_round
-        self._node.report_metrics(agreed.ledger_round, values, found.samples, is_public=is_public)
+        self._node.link.report_metrics(
+            agreed.ledger_round, values, found.samples, is_public=is_public
+        )
 
     def _call(
         self, callbacks: Sequence[Callback], agreed: AgreedRound, train_loss: float | None

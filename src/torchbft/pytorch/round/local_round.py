@@ -20,12 +20,11 @@ Shape suffix: D parameter values.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import compress
 from pathlib import Path
 
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -35,7 +34,6 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
 from torchbft.pytorch.reporting.discarded import DiscardWarnings
 from torchbft.pytorch.round.deviation import kept_deviation
-from torchbft.pytorch.round.edits import EditWatch
 from torchbft.pytorch.round.encoding.encoder import UpdateEncoder
 from torchbft.pytorch.round.encoding.error_feedback import ErrorFeedback
 from torchbft.pytorch.round.encoding.writer import PayloadWriter, UpdateDraft
@@ -45,10 +43,11 @@ from torchbft.pytorch.round.model_sync import ModelSync, Origin
 from torchbft.pytorch.round.optimizers.cooldown import Cooldown
 from torchbft.pytorch.round.optimizers.inner_optimizer import InnerState
 from torchbft.pytorch.round.optimizers.kept_state import KeptState
-from torchbft.pytorch.round.parameter_use import ParameterUse
+from torchbft.pytorch.round.sent_tensors import SentTensors
 from torchbft.pytorch.round.step_hooks import StepHooks
-from torchbft.pytorch.round.weights import ModelWeights, WeightState
+from torchbft.pytorch.round.weights import ModelWeights
 from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.tensors.compression import BaseCodec
 from torchbft.tensors.compression.lowbit import LowBitCodec
 from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.layout import StateLayout
@@ -101,10 +100,12 @@ class LocalRound:
     Attributes:
         batches: The batches since the round began.
         hooks: What it runs in the optimizers' steps. Close them after the last round.
+        sync: Reads and writes the model's tensors.
         splits: How each tensor is split among the ranks.
         kept: The optimizers' state between rounds, and their copies of the weights.
         local: The tensors that the members do not share.
-        feedback: The error-feedback residual.
+        sent: The tensors of each update.
+        feedback: The error-feedback residual. After a restart, restore it before ``begin``.
         writer: Encodes each update.
         weights: Which weights the model holds.
 
@@ -135,9 +136,8 @@ class LocalRound:
         self._run = run
         self._training = training
         self._ranks = ranks
-        self._sync = ModelSync(model)
-        self._max_payload = run.transport.max_payload_bytes
-        self._check_settings(layout)
+        self.sync = ModelSync(model)
+        _check_settings(run, self.codec, layout)
         save_every, by_time = ranks.broadcast_result(lambda: _saving(run))
 
         hooks = self.hooks = StepHooks()
@@ -145,7 +145,7 @@ class LocalRound:
         beta = training.momentum if training.contribution == "momentum" else None
         self._gradients: GradientWatch | None = None
         if training.contribution != "pseudo_gradient":
-            self._gradients = GradientWatch(optimizers, hooks, layout, self._sync, beta)
+            self._gradients = GradientWatch(optimizers, hooks, layout, self.sync, beta)
         self._inner = InnerState(
             optimizers,
             schedulers,
@@ -160,17 +160,11 @@ class LocalRound:
         )
         self.cooldown = Cooldown(model, optimizers, hooks, training)
         self.local = LocalTensors(model, run, residual_folder, ranks)
-        self._use: ParameterUse | None = None
-        if run.format.has_marks and not run.is_gossip:
-            mirrors = self.kept.copies.mirrors
-            self._use = ParameterUse(optimizers, hooks, mirrors, reads_gradients=not run.audit)
-        self._edits: EditWatch | None = None
-        # An audit repeats the marks from one step, and master weights are copied after every step.
-        can_tell_edits = not (run.audit or self.kept.copies.mirrors or self._gradients)
-        if run.format.marks_edits and self._use is not None and can_tell_edits:
-            self._edits = EditWatch(optimizers, hooks, ranks)
+        self.sent = SentTensors(
+            run, layout, self.sync, optimizers, hooks, self.kept.copies, self._gradients, ranks
+        )
 
-        live = self._sync.live(layout)
+        live = self.sent.live()
         splits = ranks.splits([live[name] for name in layout.specs])
         self.splits = dict(zip(layout.specs, splits, strict=True))
         encoder = UpdateEncoder(self.codec, ranks, self.splits, residual_folder)
@@ -191,29 +185,9 @@ class LocalRound:
         self.writer = PayloadWriter(self.codec, encoder, self.feedback, is_first=ranks.is_first)
         self._discards = DiscardWarnings(run, self.codec) if ranks.is_first else None
 
-        self.weights = ModelWeights(self._sync, self.kept.copies, Origin(start))
+        self.weights = ModelWeights(self.sync, self.kept.copies, self.sent, Origin(start))
         self.batches = 0
         self._round = 0
-        self._sent = layout
-        """The tensors of the latest update."""
-
-    def _check_settings(self, layout: StateLayout) -> None:
-        training = self._training
-        if training.contribution != "pseudo_gradient" and training.inner_steps != 1:
-            raise ConfigError(
-                f"contribution {training.contribution!r} needs inner_steps = 1,"
-                f" got {training.inner_steps}",
-                where="run file",
-                hint='use contribution = "pseudo_gradient" for more inner steps',
-                code="contribution-needs-one-step",
-            )
-        if reason := self._size_error(layout):
-            raise ConfigError(
-                reason,
-                where="join",
-                hint="raise max_payload_bytes under [transport], or choose a smaller codec",
-                code="update-too-large",
-            )
 
     @property
     def _state(self) -> AgreedState:
@@ -233,11 +207,6 @@ class LocalRound:
             )
 
     @standard_tensor_defaults()
-    def restore(self) -> None:
-        """Read the residual that an earlier process saved. Call it before the first ``begin``."""
-        self.feedback.restore()
-
-    @standard_tensor_defaults()
     def load(self, state: AgreedState) -> None:
         """Load the agreed weights into the model, discarding local progress."""
         self._observe(state)
@@ -247,7 +216,7 @@ class LocalRound:
     def restart(self) -> None:
         """Load the weights that the open round started from, discarding local progress."""
         self.weights.restart()
-        self._watch_edits()
+        self.sent.watch_edits()
 
     @standard_tensor_defaults()
     def end(self, over: RunOver) -> None:
@@ -259,50 +228,10 @@ class LocalRound:
             self.feedback.forget()
             self.kept.clear_files()
 
-    def note_overwritten(self, names: Collection[str], state: AgreedState | None) -> None:
-        """Between ``finish`` and ``settle``, note that a side job has left other weights behind."""
-        self._sync.note_overwritten(names, state)
-
     def _observe(self, state: AgreedState) -> None:
         """Show the encoder the outer step that led to ``state``, before the weights move there."""
         if state.round != self._state.round:
             self.writer.observe(self._state, state)
-
-    @standard_tensor_defaults()
-    def suspend(self) -> None:
-        """Load the agreed weights into the model, and set the round's progress aside."""
-        self.weights.suspend(self._sent)
-
-    @standard_tensor_defaults()
-    def unshift(self) -> None:
-        """Like ``suspend``, but only before the first batch, where it is usually free."""
-        if not self.batches:
-            self.weights.unshift(self._sent)
-
-    @property
-    def is_watched(self) -> bool:
-        """Whether something may read the model between ``settle`` and ``begin``."""
-        return self.weights.is_watched
-
-    @is_watched.setter
-    def is_watched(self, value: bool) -> None:
-        self.weights.is_watched = value
-
-    @property
-    def is_stale(self) -> bool:
-        """Whether ``settle`` has left the loading to ``begin``, which has not come yet."""
-        return self.weights.state is WeightState.STALE
-
-    @property
-    def is_set_aside(self) -> bool:
-        """Whether ``unsuspend`` would overwrite the model."""
-        return self.weights.state in (WeightState.UNSHIFTED, WeightState.SUSPENDED)
-
-    def unsuspend(self) -> None:
-        """Undo ``suspend`` or ``unshift``; does nothing without them."""
-        if self.is_set_aside:  # this is called for every batch
-            with standard_tensor_defaults():
-                self.weights.unsuspend(self._sent)
 
     @standard_tensor_defaults()
     def begin(self, start: RoundStart) -> None:
@@ -323,13 +252,9 @@ class LocalRound:
             else:
                 self._prepare_steps(start.state)
         if not is_ahead:
-            self._watch_edits()
-        elif self._edits is not None:
-            self._edits.skip()
-
-    def _watch_edits(self) -> None:
-        if self._edits is not None:
-            self._edits.begin(self._sync.live(self._sent))
+            self.sent.watch_edits()
+        elif self.sent.edits is not None:
+            self.sent.edits.skip()
 
     def _prepare_steps(self, state: AgreedState) -> None:
         self.local.load(state.inner_step)
@@ -343,8 +268,7 @@ class LocalRound:
     def _start_steps(self) -> None:
         self.batches = 0
         self.local.start_training()
-        if self._use is not None:
-            self._use.begin(self._sent, self._sync.live(self._sent))
+        self.sent.watch_use()
 
     def end_steps(self) -> None:
         """End a round's steps. With fewer than the run's, the schedulers skip the rest."""
@@ -354,12 +278,12 @@ class LocalRound:
     @standard_tensor_defaults()
     def run_ahead(self, start: RoundStart | None = None) -> None:
         """After ``finish``, begin the next round, ``start``, from the model's own weights."""
-        self.weights.run_ahead(self._sent)
+        self.weights.run_ahead()
         self._start_steps()
         self.cooldown.begin(self._state, rounds_ahead=1)
         self._inner.run_ahead()
         self.kept.run_ahead()
-        self._watch_edits()
+        self.sent.watch_edits()
 
     def keeps_head_start(self, start: RoundStart) -> bool:
         """Return whether the batches since ``run_ahead`` count after a round that was not void."""
@@ -371,13 +295,6 @@ class LocalRound:
         self.weights.hold()
         self._inner.fall_back()
 
-    @standard_tensor_defaults()
-    def revert(self, names: set[str]) -> set[str]:
-        """Undo the round's changes to some tensors, and return those that had any."""
-        changed = names & self._sync.changed(self.weights.origin) if names else set()
-        self._sync.load_some(self.weights.origin, changed)
-        return changed
-
     def batch_done(self) -> None:
         """Count a batch."""
         self.batches += 1
@@ -386,7 +303,7 @@ class LocalRound:
     def finish(self) -> Contribution:
         """Return the contribution of the batches since ``begin``."""
         layout = self._end_training()
-        if reason := self._size_error(layout):
+        if reason := _size_error(self._run, self.codec, layout):
             return Contribution(b"", fault=reason)
 
         draft = self._draft(layout)
@@ -418,8 +335,8 @@ class LocalRound:
     @standard_tensor_defaults()
     def settle(self, outcome: RoundOutcome) -> None:
         """Load the state that the round ended with, and update the error-feedback residual."""
-        if self.weights.is_ahead and self._edits is not None:
-            self._edits.look()
+        if self.weights.is_ahead and self.sent.edits is not None:
+            self.sent.edits.look()
         self.weights.hold()
         self.feedback.settle(accepted=outcome.accepted)
         if self.weights.is_ahead:
@@ -430,65 +347,64 @@ class LocalRound:
             self.local.load(outcome.state.inner_step)
         self.local.keep(outcome.state)
         if outcome.accepted and self._discards is not None:
-            self._discards.check(self._sent, self._state, outcome.state)
+            self._discards.check(self.sent.layout, self._state, outcome.state)
         self._observe(outcome.state)
         self.weights.defer(Origin(outcome.state))
 
     @standard_tensor_defaults()
     def _end_training(self) -> StateLayout:
         """Save the optimizers' state, and return the tensors to send."""
+        # A low-bit codec's residual holds many rounds, which must survive one without a gradient.
+        residuals = self.feedback.values if isinstance(self.codec, LowBitCodec) else {}
         edited: set[str] = set()
-        if self._edits is not None:
+        if self.sent.edits is not None:
             steps = self.batches // self._training.accumulate
-            residuals = self.feedback.values if isinstance(self.codec, LowBitCodec) else {}
-            edited = self._edits.finish(self._sent.specs, steps, residuals)
+            edited = self.sent.edits.finish(self.sent.layout.specs, steps, residuals)
         # This also puts optimizers into eval mode, which changes the weights that are read below.
         self.kept.finish(self._state.inner_step)
-        return self._select(edited)
+        self.sent.select(self.weights.origin, edited, residuals)
+        return self.sent.layout
 
     def _draft(self, layout: StateLayout) -> UpdateDraft:
-        live = self._sync.live(layout)
+        live = self.sync.live(layout)
         if self._gradients is None:
-            changes = self._sync.changes(self.weights.origin)
+            changes = self.sync.changes(self.weights.origin)
         else:
             changes = self._gradients.take(layout, self._ranks)
         turn = self._state.inner_step // self._training.inner_steps
         return UpdateDraft(self._round, turn, layout, live, changes)
 
-    def _select(self, edited: set[str]) -> StateLayout:
-        """Choose the tensors to send."""
-        layout = self._state.layout
-        live = self._sync.live(self._sent)
-        if layout.format.has_partial_updates:
-            layout = layout.select(self._names_to_send(layout, live))
-        if self._use is not None and self._gradients is None:
-            layout = self._use.mark(layout, self.weights.origin, live, self._ranks, edited)
-        self._sent = layout
-        return layout
-
-    def _names_to_send(self, layout: StateLayout, live: dict[str, Tensor]) -> set[str]:
-        changed_here = self._sync.changed(self.weights.origin)
-        is_changed = self._ranks.any([name in changed_here for name in layout.specs])
-        changed = set(compress(layout.specs, is_changed))
-        if self._gradients is not None:
-            buffers = {name for name in changed if layout.specs[name].kind != "parameter"}
-            return buffers | self._gradients.trainable()
-        if isinstance(self.codec, LowBitCodec):
-            # Their residual holds many rounds, which must survive one without a gradient.
-            return changed | {name for name in self.feedback.values if live[name].requires_grad}
-        return changed
-
-    def _size_error(self, layout: StateLayout) -> str:
-        size = self.codec.payload_bytes(layout)
-        if size <= self._max_payload:
-            return ""
-        return (
-            f"an update of this model takes up to {size:,} bytes with the codec {self.codec.name},"
-            f" and the run file allows {self._max_payload:,}"
-        )
-
     def _trace_root(self) -> bytes:
         return NO_TRACE
+
+
+def _check_settings(run: RunSpec, codec: BaseCodec, layout: StateLayout) -> None:
+    training = run.training
+    if training.contribution != "pseudo_gradient" and training.inner_steps != 1:
+        raise ConfigError(
+            f"contribution {training.contribution!r} needs inner_steps = 1,"
+            f" got {training.inner_steps}",
+            where="run file",
+            hint='use contribution = "pseudo_gradient" for more inner steps',
+            code="contribution-needs-one-step",
+        )
+    if reason := _size_error(run, codec, layout):
+        raise ConfigError(
+            reason,
+            where="join",
+            hint="raise max_payload_bytes under [transport], or choose a smaller codec",
+            code="update-too-large",
+        )
+
+
+def _size_error(run: RunSpec, codec: BaseCodec, layout: StateLayout) -> str:
+    size = codec.payload_bytes(layout)
+    if size <= run.transport.max_payload_bytes:
+        return ""
+    return (
+        f"an update of this model takes up to {size:,} bytes with the codec {codec.name},"
+        f" and the run file allows {run.transport.max_payload_bytes:,}"
+    )
 
 
 def _saving(run: RunSpec) -> tuple[int, bool]:

@@ -6,21 +6,20 @@ finished, for ``torchbft export``. So do those of each round whose checkpoint th
 
 from __future__ import annotations
 
-import os
-import shutil
 from contextlib import suppress
 from pathlib import Path
 
 import torch
 from torch import Tensor, nn
 
-from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.primitives.errors import ConfigError, DecodeError, StorageError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.spelling import did_you_mean
 from torchbft.pytorch.round.round_files import RoundFiles, RoundHeader, SavedRound
 from torchbft.pytorch.round.saved_state import SavedFiles
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.storage.checkpoints import CHECKPOINTS_KEPT, stored_rounds
+from torchbft.storage.fsync import link_file
 from torchbft.tensors.layout import local_tensors
 from torchbft.tensors.state import AgreedState
 
@@ -139,8 +138,10 @@ class LocalTensors:
         if not self._patterns or (saved := self._files.path_at(state.inner_step)) is None:
             return
         folder = saved.parent
-        with suppress(OSError):  # ``export`` warns if they are missing
-            _link(saved, folder / _KEPT.format(state.round))
+        kept = folder / _KEPT.format(state.round)
+        with suppress(OSError, StorageError):  # ``export`` fails if they are missing
+            kept.unlink(missing_ok=True)
+            link_file(saved, kept)  # saved files are replaced and never changed
             latest = range(state.round - CHECKPOINTS_KEPT, state.round + 1)
             wanted = {_KEPT.format(x) for x in (*latest, *stored_rounds(folder / "checkpoints"))}
             for path in folder.glob(_KEPT.format("*")):
@@ -149,15 +150,6 @@ class LocalTensors:
 
     def _live(self) -> dict[str, Tensor]:
         return local_tensors(self._model, self._patterns)
-
-
-def _link(source: Path, target: Path) -> None:
-    """Saved files are replaced and never changed, so both names can share one."""
-    target.unlink(missing_ok=True)
-    try:
-        os.link(source, target)
-    except OSError:
-        shutil.copy(source, target)
 
 
 def _check_shapes(live: dict[str, Tensor], saved: SavedRound) -> None:

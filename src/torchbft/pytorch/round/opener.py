@@ -48,13 +48,14 @@ class RoundOpener(TrainingObserver):
         """Open the round, and warn if the loop never counts its steps."""
         self._training = True
         self.stepped = True
-        known = self.cycle.state.inner_step
+        known = self.cycle.position.state.inner_step
         self._open()
         self.cycle.randomness.resume()
-        if self.cycle.state.inner_step != known:
+        if self.cycle.position.state.inner_step != known:
             self._model.zero_grad()  # they belong to the weights that were just replaced
         self._steps += 1
-        if self._steps == self.cycle.round_batches + 2:  # a loop may have several optimizers
+        # A loop may have several optimizers.
+        if self._steps == self.cycle.position.round_batches + 2:
             self._warn(
                 "the optimizer keeps stepping, but nothing is exchanged and these steps will be"
                 " discarded; call swarm.step() after each optimizer step, or loop over"

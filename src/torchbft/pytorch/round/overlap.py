@@ -11,8 +11,8 @@ from typing import cast
 
 from torch import Tensor
 
-from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
-from torchbft.pytorch.links.client import NodeClient, Signals
+from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver, Signals
+from torchbft.pytorch.links.client import NodeClient
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.tensors.state import AgreedState
 

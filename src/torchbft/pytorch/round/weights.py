@@ -12,10 +12,11 @@ from torchbft.pytorch.round.deviation import KeptDeviation
 from torchbft.pytorch.round.head_start import HeadStart
 from torchbft.pytorch.round.model_sync import ModelSync, Origin
 from torchbft.pytorch.round.optimizers.weight_copies import WeightCopies
+from torchbft.pytorch.round.sent_tensors import SentTensors
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.sharding.transfer import copy_, host_copy
+from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.dtensors import local_values
-from torchbft.tensors.layout import StateLayout
 
 
 class WeightState(Enum):
@@ -49,9 +50,12 @@ class ModelWeights:
         is_watched: Something may read the model between two rounds, so it is never ``STALE``.
     """
 
-    def __init__(self, sync: ModelSync, copies: WeightCopies, origin: Origin) -> None:
+    def __init__(
+        self, sync: ModelSync, copies: WeightCopies, sent: SentTensors, origin: Origin
+    ) -> None:
         self._sync = sync
         self._copies = copies
+        self._sent = sent
         self.state = WeightState.CURRENT
         self.origin = origin
         self.is_watched = True
@@ -88,45 +92,61 @@ class ModelWeights:
         with self.training():
             self.load(self.origin)
 
-    def suspend(self, layout: StateLayout) -> None:
+    @standard_tensor_defaults()
+    def suspend(self) -> None:
         """Load the agreed weights, and set the round's progress aside."""
         agreed = Origin(self.origin.state)
         if self.state is WeightState.UNSHIFTED:  # there is no progress
             self._show(agreed, self.state)
             return
         self.hold()
-        live = self._sync.live(layout)
+        live = self._sent.live()
         for name in self._sync.changed(agreed):
             self._progress[name] = host_copy(local_values(live[name]))
         self._show(agreed, WeightState.SUSPENDED)
 
-    def unshift(self, layout: StateLayout) -> None:
+    @standard_tensor_defaults()
+    def unshift(self) -> None:
         """Like ``suspend`` before the round's first step, where it usually needs no copy."""
         if self.is_ahead:
-            self.suspend(layout)
+            self.suspend()
         elif self.origin.shifts or self._copies.modal:
             self._show(Origin(self.origin.state), WeightState.UNSHIFTED)
 
-    def unsuspend(self, layout: StateLayout) -> None:
+    def unsuspend(self) -> None:
         """Undo ``suspend`` or ``unshift``; does nothing without them."""
-        if self.state is WeightState.UNSHIFTED:
-            self.restart()
-        elif self.state is WeightState.SUSPENDED:
-            with self.training():
-                live = self._sync.live(layout)
-                for name, values in self._progress.items():
-                    copy_(local_values(live[name]), values)
-                self._enter(WeightState.CURRENT)
+        if not self.is_set_aside:  # this is called for every batch
+            return
+        with standard_tensor_defaults(), self.training():
+            if self.state is WeightState.UNSHIFTED:
+                self.load(self.origin)
+                return
+            live = self._sent.live()
+            for name, values in self._progress.items():
+                copy_(local_values(live[name]), values)
+            self._enter(WeightState.CURRENT)
+
+    @property
+    def is_set_aside(self) -> bool:
+        """Whether ``unsuspend`` would overwrite the model."""
+        return self.state in (WeightState.UNSHIFTED, WeightState.SUSPENDED)
+
+    @standard_tensor_defaults()
+    def revert(self, names: set[str]) -> set[str]:
+        """Undo the round's changes to some tensors, and return those that had any."""
+        changed = names & self._sync.changed(self.origin) if names else set()
+        self._sync.load_some(self.origin, changed)
+        return changed
 
     @property
     def is_ahead(self) -> bool:
         """With overlap, whether the round's steps are not yet on top of an agreed model."""
         return self._head_start is not None
 
-    def run_ahead(self, layout: StateLayout) -> None:
+    def run_ahead(self) -> None:
         """Begin a head start from the weights that the model holds."""
         self.hold()
-        self._head_start = HeadStart(self._sync, layout)
+        self._head_start = HeadStart(self._sync, self._sent.layout)
 
     def measure_head_start(self, kept: KeptDeviation | None, ranks: Ranks) -> None:
         """Set the head start aside, before another origin overwrites it."""

@@ -57,7 +57,7 @@ class LoraFineTuning(Task):
             raise ConfigError(
                 f"needs {' and '.join(missing)}, which cannot be imported",
                 where="task lora",
-                hint="in a checkout of torchbft: pip install '.[lora]'",
+                hint="in a checkout of torchbft: pip install '.[huggingface]'",
             )
         self.model_name, self.text_path = resolve_model(model), Path(text)
         content = read_text(self.text_path)

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from torchbft.pytorch.rl.task import Task
+from torchbft.rl import Task
 
 WIDTH, HEADS, LAYERS, CONTEXT = 32, 4, 1, 12
 HELD_OUT, HEAD_RATE = 200, 8e-3

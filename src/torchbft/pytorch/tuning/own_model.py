@@ -15,10 +15,11 @@ from torch.optim import Optimizer
 
 from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import MisuseError
+from torchbft.primitives.wording import plural
 from torchbft.pytorch.data import Batch, MapStyle, is_map_style
 from torchbft.pytorch.driver import LoopDriver
-from torchbft.pytorch.features.extension import LossMeasure
-from torchbft.pytorch.features.observed_loop import DataChoice
+from torchbft.pytorch.extensions.base import LossMeasure
+from torchbft.pytorch.extensions.observed_loop import DataChoice
 from torchbft.pytorch.loading.recent_batches import copy_batch
 from torchbft.pytorch.loading.rehearsal import Rehearsal, own_data
 from torchbft.pytorch.round.optimizers.optimizer_state import optimizer_chain
@@ -60,8 +61,7 @@ class OwnModel:
             f" agreed model and {self.tuned_loss:.4g}"
         )
         if self.is_tuned:
-            steps = "1 step" if self.steps == 1 else f"{self.steps} steps"
-            return f"tuned for {steps}: {losses} with the tuned one"
+            return f"tuned for {plural(self.steps, 'step')}: {losses} with the tuned one"
         if not math.isfinite(self.agreed_loss):
             return "kept the agreed model: its loss is NaN or infinite on the held-out samples"
         kept = f"kept the agreed model: {losses} at best after tuning"
@@ -102,7 +102,7 @@ def tune(
     doubt = blind_spot(model, found) if held_out is None else ""
     weights = {} if doubt else found.weights
     if driver.folder is not None:
-        save_tuned(driver.folder, driver.run, driver.cycle.state, weights)
+        save_tuned(driver.folder, driver.run, driver.cycle.position.state, weights)
     tuned = _copy_of(model)
     load_tensors(tuned, weights)
     losses = found.agreed_loss, found.tuned_loss

@@ -52,7 +52,7 @@ def measure_site(rehearsal: Rehearsal, driver: LoopDriver) -> SiteFacts:
 
 def _evaluate(rehearsal: Rehearsal, driver: LoopDriver, tuned: nn.Module) -> dict[str, float]:
     """The script's callbacks know only its own model, so that gets the tuned weights meanwhile."""
-    last_round = driver.cycle.state.round - 1
+    last_round = driver.cycle.position.state.round - 1
     with redirect_stdout(io.StringIO()):
         with restoring(driver.model):
             load_tensors(driver.model, changing_tensors(tuned))

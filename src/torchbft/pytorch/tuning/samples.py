@@ -10,7 +10,7 @@ from torch.utils.data import Subset
 
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.data import Batch, Feed, MapStyle
-from torchbft.pytorch.features.observed_loop import Collate
+from torchbft.pytorch.extensions.observed_loop import Collate
 
 HELD_OUT_SHARE = 0.2
 MAX_HELD_OUT_BATCHES = 32

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
+from torchbft.features.audit.view import audit_view
+from torchbft.features.credit.view import accounts_view
 from torchbft.primitives.account_rows import AccountsSummary
 from torchbft.primitives.telemetry import (
     MemberAudited,
@@ -14,8 +16,6 @@ from torchbft.primitives.telemetry import (
     RoundEnded,
 )
 from torchbft.primitives.topology import are_neighbours
-from torchbft.report.accounts import accounts_view
-from torchbft.report.audits import audit_view
 from torchbft.report.dashboard.history import MAX_NAMES
 from torchbft.report.formatting import cell_style
 from torchbft.report.health import health_of

@@ -12,7 +12,6 @@ from html import escape
 from pathlib import Path
 
 from torchbft.primitives.errors import INPUT_ERRORS
-from torchbft.primitives.estimates import format_estimate
 from torchbft.primitives.telemetry import (
     SEAT_ENDED,
     VOTED_OUT,
@@ -21,15 +20,13 @@ from torchbft.primitives.telemetry import (
     RoundEnded,
     TraceRecord,
 )
+from torchbft.primitives.wording import format_count, format_estimate
 from torchbft.report.dashboard.history import RunHistory
 from torchbft.report.dashboard.members import lacks_steps, member_table, without_ended_peers
 from torchbft.report.html import render
 from torchbft.report.rehearsal import SUMMARY_FILE
 from torchbft.report.run_view import RunFollower
-from torchbft.report.throughput import (
-    format_count,
-    measure_throughput,
-)
+from torchbft.report.throughput import measure_throughput
 
 READ_BYTES = 4 * 1024 * 1024
 """Read per trace and step, before old rounds leave the view."""

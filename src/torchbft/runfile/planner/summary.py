@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from torchbft.primitives.estimates import format_estimate
+from torchbft.primitives.wording import format_estimate, plural
 from torchbft.runfile.planner.codecs import FIFTHS, TWO_BITS, profile_of
 from torchbft.runfile.planner.optimizers import ADAMW, MUON
 from torchbft.runfile.planner.plan import Plan
@@ -101,7 +101,7 @@ class PlanSummary(msgspec.Struct, frozen=True):
         """Return the settings in words."""
         words = {TWO_BITS.name: "2 bits per value", FIFTHS.name: "1 bit for every fifth value"}
         codec = words.get(self.codec, f"the codec {self.codec}")
-        rounds = f"{_counted(self.rounds, 'round')} of {_counted(self.inner_steps, 'step')}"
+        rounds = f"{plural(self.rounds, 'round')} of {plural(self.inner_steps, 'step')}"
         return f"{rounds}, {codec}, and {'overlap' if self.overlap else 'no overlap'}"
 
     def options(self) -> list[str]:
@@ -128,7 +128,7 @@ class PlanSummary(msgspec.Struct, frozen=True):
         }
         marked = (text + " (assumed)" * (option in self.assumed) for option, text in facts.items())
         muon = ", Muon" * (self.optimizer == MUON.name)
-        yield f"job: {_counted(self.members, 'member')}, {', '.join(marked)}{muon}"
+        yield f"job: {plural(self.members, 'member')}, {', '.join(marked)}{muon}"
         yield f"plan: {self.describe_settings()}"
         if (planned := self.rounds * self.inner_steps) != self.steps:
             yield f"note: rounds are equally long, so these are {planned:,} of {self.steps:,} steps"
@@ -144,7 +144,3 @@ class PlanSummary(msgspec.Struct, frozen=True):
             yield f"note: for a better plan and a forecast, state {' and '.join(missing)}"
         else:
             yield "note: the planner cannot forecast how fast this kind of run learns"
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}" + "s" * (count != 1)

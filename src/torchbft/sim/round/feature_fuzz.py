@@ -16,10 +16,11 @@ from random import Random
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from torchbft.features.credit.simulator.churn import Churn, Visit
 from torchbft.primitives import formats
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.features import Feature, features, parts
+from torchbft.primitives.features import Feature
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.incentives import Credit
 from torchbft.primitives.runspec import LATEST_VERSION, Member, RunSpec, new_member
@@ -28,11 +29,18 @@ from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.ledger.changes import Move, Proposal, Remove
 from torchbft.protocols.round.ledger.membership.votes import is_in_force
 from torchbft.protocols.round.ledger.messages import ParsedTx
+from torchbft.protocols.round.ledger.rules import LEDGER_PARTS
 from torchbft.sim.pbft.invariants import Checker
 from torchbft.sim.round.adversaries import ATTACKERS, MALFORMED
-from torchbft.sim.round.churn import Churn, Visit
 from torchbft.sim.round.fuzz import SAFETY_SECONDS, RoundFuzzer, RoundSimResult
-from torchbft.sim.round.harness import FeaturePart, RoundHarness, admission_of, identity_of, key_of
+from torchbft.sim.round.harness import (
+    SIMULATOR_PARTS,
+    FeaturePart,
+    RoundHarness,
+    admission_of,
+    identity_of,
+    key_of,
+)
 from torchbft.sim.round.invariants import RuleToleratesAttackers
 from torchbft.sim.round.mutator import draw_mixed, plain_attacker
 from torchbft.sim.round.start import SimulatedStart
@@ -81,8 +89,8 @@ RUN_FILE_KEYS = {"audit": "audits", "rl": "rollouts"}
 
 def fuzzable() -> dict[str, Feature]:
     """Return the features that the simulator can switch on, by name. Others are always on."""
-    simulated = (feature for feature in features() if "simulator" in feature.parts)
-    return {x.name: x for x in simulated if x.part("simulator").enable is not FeaturePart.enable}
+    simulated = ((x, SIMULATOR_PARTS.part_of(x)) for x in SIMULATOR_PARTS.features())
+    return {x.name: x for x, part in simulated if part.enable is not FeaturePart.enable}
 
 
 def parse_features(text: str) -> tuple[str, ...]:
@@ -171,7 +179,7 @@ class FeatureFuzzer(RoundFuzzer):
             attackers = self._draw_operations(run)
         outsiders = {
             PeerId(name): attacks
-            for part in parts("simulator", run)
+            for part in SIMULATOR_PARTS.parts(run)
             for name, attacks in part.outsiders(run).items()
         }
         joiners = [*late, *[self.joiner] * ("join" in self.parameters.changes), *outsiders]
@@ -234,7 +242,7 @@ class FeatureFuzzer(RoundFuzzer):
             order.sort(key=lambda name: name != "stake")
         for place, name in enumerate(order):
             if not place or self._is_outnumbered or self.random.random() < 0.5:
-                wider = fuzzable()[name].part("simulator").enable(run, self.random)
+                wider = SIMULATOR_PARTS.part_of(fuzzable()[name]).enable(run, self.random)
                 with suppress(ConfigError):
                     wider.check()
                     run = wider
@@ -242,7 +250,9 @@ class FeatureFuzzer(RoundFuzzer):
 
     def schedule_changes(self) -> None:
         """In most runs, begin during a feature's work, which a random time rarely hits."""
-        rows = (x for rules in parts("ledger", self.harness.run) for x in rules.statements.items())
+        rows = (
+            x for rules in LEDGER_PARTS.parts(self.harness.run) for x in rules.statements.items()
+        )
         kinds = [kind for kind, row in rows if self.harness.run.format.has(row.needs)]
         if not kinds or self.random.random() >= TRIGGERED_SHARE:
             return super().schedule_changes()

@@ -22,6 +22,7 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.formats import FIRST_VERSION, LATEST_VERSION
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.runspec import RunSpec, Timing
 from torchbft.protocols.peer import BlockCommitted
@@ -56,6 +57,10 @@ VOID_SHARE = 0.9
 MEMBERSHIP_CHANGES = ((), (), (), ("join",), ("rotate",), ("rotate", "join", "leave"))
 """Sequences of membership changes. A member leaves only after another has joined, so that the
 Byzantine peers never exceed f."""
+
+VERSIONS = tuple(min(FIRST_VERSION + index, LATEST_VERSION) for index in range(24))
+"""Each older format version once, since stored runs resume under their own rules. The rest are the
+latest. Another length could shift a seed's later draws, on which regression tests rely."""
 
 QUICK = Timing(commit_floor=0.5, open_floor=0.3, attest_floor=0.3, root_floor=2.0, first_round=5.0)
 """Timeout floors close to the network's delays, so that timeouts fire with messages in flight."""
@@ -95,7 +100,7 @@ class RoundScenario:
     train_seconds: float
     train_spread: float
     changes: tuple[str, ...] = ()
-    version: int = 1
+    version: int = LATEST_VERSION
     abstention_rate: float = 0.0
     pause: float = 0.0
     stop_share: float = 0.0
@@ -127,7 +132,7 @@ class RoundScenario:
             train_seconds=random.choice([0.1, 1.0]),
             train_spread=random.choice([0.0, 0.5]),
             changes=random.choice(MEMBERSHIP_CHANGES),
-            version=random.choice([1, 2, 2]),
+            version=random.choice(VERSIONS),
             abstention_rate=random.choice([0.0, 0.0, 0.1, 0.4]),
             pause=random.choice([0.0, 0.0, 15.0]),
             stop_share=random.choice([0.0, 0.0, 0.5, 1.0]),
@@ -391,7 +396,7 @@ class RoundFuzzer:
     def has_progressed(self, core: Sequence[PeerId], before: int) -> bool:
         """Return whether every core peer has finished, or signed and applied further rounds.
 
-        If all honest peers vote to stop a version 2 run, only finishing counts.
+        If all honest peers vote to stop, and the version has stop votes, only finishing counts.
         """
         harness, drawn = self.harness, self.parameters
         must_end = formats.of(drawn.version).has_stop_votes and drawn.stop_share == 1.0

@@ -18,7 +18,8 @@ from torchbft.primitives import formats
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect, Received
 from torchbft.primitives.errors import HaltError, MisuseError
-from torchbft.primitives.features import parts as parts_of
+from torchbft.primitives.features import Layer
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import (
@@ -158,7 +159,7 @@ def simulated_run(
     rounds: int,
     timing: Timing | None = None,
     ledger: Ledger | None = None,
-    version: int = 1,
+    version: int = LATEST_VERSION,
     validators: int | None = None,
     committee_trains: bool = True,
 ) -> RunSpec:
@@ -238,6 +239,9 @@ class FeaturePart:
 
     def on_block(self, events: Sequence[object], state: LedgerState) -> None:
         """Check the invariants after a block, once, when the first honest peer commits it."""
+
+
+SIMULATOR_PARTS: Layer[type[FeaturePart]] = Layer("simulator")
 
 
 _Part = TypeVar("_Part", bound=FeaturePart)
@@ -348,7 +352,7 @@ class RoundHarness(ClusterObserver):
     def _add_parts(self, given: Sequence[FeaturePart]) -> None:
         self.parts: list[FeaturePart] = [
             next((part for part in given if isinstance(part, kind)), None) or kind()
-            for kind in parts_of("simulator", self.run)
+            for kind in SIMULATOR_PARTS.parts(self.run)
         ]
         for part in self.parts:
             part.harness = self

@@ -17,6 +17,8 @@ from typing import Any
 from msgspec.structs import astuple, replace
 
 from torchbft.attacks.protocol.agent import Agent, ledger_message
+from torchbft.features.credit.simulator.churn import Churn, Visit
+from torchbft.features.screening.simulator import SimulatedJudges
 from torchbft.primitives.effects import Broadcast, Effect, Received, Send
 from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.faults import FaultModel
@@ -31,8 +33,6 @@ from torchbft.protocols.round.roles import interface as rounds
 from torchbft.protocols.round.roles.sizes import SMALL_BYTES, size_factor
 from torchbft.protocols.round.roles.waits import GRACE_SHARE, LEAST_GRACE, SAVING_PRICE
 from torchbft.sim.round.adversaries import from_agent
-from torchbft.sim.round.churn import Churn, Visit
-from torchbft.sim.round.features.screening import SimulatedJudges
 from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, identity_of, simulated_run
 from torchbft.sim.runtime.cluster import peer_names
 from torchbft.sim.runtime.faults import HEALTHY

@@ -237,8 +237,6 @@ class Stage(ABC):
                 hint="choose a rule from robust.rules_that_fit, lower f, or add peers",
             )
 
-    need, returned = require, check_result  # released names
-
 
 class PreAggregation(Stage):
     """Base class of steps that replace the updates by mixtures of them before a rule runs.

@@ -49,13 +49,11 @@ class Codec(BaseCodec):
         name: The codec's name in a run file.
         selector: Chooses the values to send. None sends all of them.
         quantiser: Converts those values to integer codes.
-        transform: Unused; accepted for backward compatibility.
     """
 
     name: str
     selector: ChunkTopK | None
     quantiser: Quantiser
-    transform: None = None
 
     @cached_property
     def _section(self) -> SectionFormat:

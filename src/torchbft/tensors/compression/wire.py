@@ -13,9 +13,9 @@ Offset and length of each field::
     24  8  bytes in the parameter section
     32  8  bytes in the float buffer section (float32, never compressed)
     40  8  bytes in the integer buffer section (int64)
-    48     from version 2 on: one bit per tensor in order of name, lowest bit first, set if the
-           payload contains the tensor; zero-padded to a multiple of 8 bytes
-           version 3 only: the marks
+    48     from frame version 2 on: one bit per tensor in order of name, lowest bit first, set if
+           the payload contains the tensor; zero-padded to a multiple of 8 bytes
+           in frame version 3: the marks
            then the three sections, without gaps
 
 A payload has the lowest version that can describe it, and no higher one than the layout. The marks

@@ -48,7 +48,6 @@ __all__ = [
     "MAX_MAGNITUDE",
     "QUANTISED_BITS",
     "WORK_VALUES",
-    "Apart",
     "Array",
     "Blocks",
     "Float64s",
@@ -72,7 +71,6 @@ __all__ = [
     "row_norms",
     "row_squares",
     "scale_rows_",
-    "singles",
     "spans",
     "sqrt",
     "sum_in_order",
@@ -82,7 +80,3 @@ __all__ = [
     "working_dtype",
     "workspace",
 ]
-
-
-Apart = RowList  # released name
-singles = float32_blocks  # released name

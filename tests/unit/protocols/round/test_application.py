@@ -9,6 +9,7 @@ from round_world import World
 from torchbft.primitives.abci import AppSnapshot
 from torchbft.primitives.errors import DecodeError, MisuseError, PreconditionError
 from torchbft.primitives.evidence import Evidence, Fault
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.wire import MAX_ITEM_BYTES, encode
 from torchbft.protocols.round.ledger import events as ev
 from torchbft.protocols.round.ledger import messages as m
@@ -20,6 +21,7 @@ from torchbft.protocols.round.ledger.application import (
     RoundApplication,
 )
 from torchbft.protocols.round.ledger.kinds import INVALID_EVIDENCE
+from torchbft.protocols.round.ledger.messages import MAX_STATEMENT_BYTES
 from torchbft.protocols.round.ledger.state import decode_state
 from torchbft.protocols.round.ledger.transition import CODE_REJECTED, record
 from torchbft.protocols.round.ledger.validation import tx_error
@@ -364,9 +366,12 @@ def test_queries_return_the_state_and_the_height() -> None:
         world.application.query("weather", b"")
 
 
-def test_an_oversized_transaction_is_not_cached() -> None:
-    application = RoundApplication(World(4).genesis)
-    huge = bytes(MAX_ITEM_BYTES + 1)
+@pytest.mark.parametrize(
+    ("version", "limit"), [(1, MAX_ITEM_BYTES), (LATEST_VERSION, MAX_STATEMENT_BYTES)]
+)
+def test_an_oversized_transaction_is_not_cached(version: int, limit: int) -> None:
+    application = RoundApplication(World(4, version=version).genesis)
+    huge = bytes(limit + 1)
     assert "more than" in str(application.validation_error(huge))
     assert "more than" in str(application.mempool_error(huge))
     assert huge not in application._validity

@@ -3,7 +3,7 @@
 from contextlib import ExitStack
 
 import pytest
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from round_world import World
 from torchbft.primitives.features import Feature, registered
@@ -14,11 +14,9 @@ from torchbft.protocols.round.ledger.events import RoundDecided
 from torchbft.protocols.round.ledger.outcomes import delivered
 from torchbft.protocols.round.ledger.rules import FeatureRules, Restriction, Right
 from torchbft.protocols.round.ledger.state import (
-    FeaturedGenesis,
     RoundPhase,
     decode_genesis,
     decode_state,
-    genesis_state,
 )
 
 
@@ -32,10 +30,7 @@ def featured():
         rules = FeatureRules(settings=(Probe,), from_run=lambda run: [], **hooks)
         feature = Feature("probe", "probe", lambda run: False, parts={"ledger": rules})
         stack.enter_context(registered(feature))
-        world = World(n, rounds=rounds, version=2)
-        world.genesis = FeaturedGenesis(**asdict(world.genesis), features=(Probe(),))
-        world.state = genesis_state(world.genesis)
-        return world.start()
+        return World(n, rounds=rounds, features=(Probe(),)).start()
 
     with ExitStack() as stack:
         yield build
@@ -53,7 +48,7 @@ def test_a_run_without_the_feature_never_calls_its_hooks(featured):
     featured(on_events=lambda state, events: (seen.extend(events) or state, []))
     assert seen
     seen.clear()
-    World(version=2).start().play_round(0)
+    World().start().play_round(0)
     assert not seen
 
 

@@ -3,19 +3,20 @@
 import pytest
 from msgspec.structs import replace
 
+from torchbft.features.credit.simulator.churn import Churn, Visit
+from torchbft.features.screening.ledger.records import Checks
+from torchbft.features.screening.simulator import SimulatedJudges
 from torchbft.primitives.effects import Received
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.incentives import Credit, Stake
 from torchbft.primitives.screening import Screening
 from torchbft.protocols.peer import TRANSACTION
-from torchbft.protocols.round.features.screening.records import Checks
 from torchbft.protocols.round.ledger.messages import WIRE_VERSION, Commitment, sign
 from torchbft.protocols.round.ledger.state import extension
 from torchbft.protocols.round.roles.interface import DropRound
-from torchbft.sim.round.churn import Churn, Visit
-from torchbft.sim.round.features.screening import SimulatedJudges
 from torchbft.sim.round.harness import RoundHarness, identity_of, key_of, simulated_run
 
-OLD_AND_NEW = pytest.mark.parametrize(("version", "succeeds"), [(5, True), (6, False)])
+OLD_AND_NEW = pytest.mark.parametrize(("version", "succeeds"), [(5, True), (LATEST_VERSION, False)])
 
 
 def started(founders, guests, version, parts=(), **settings):

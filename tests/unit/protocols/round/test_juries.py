@@ -10,26 +10,27 @@ from credit_runs import credit_harness, in_round, play, staked_run
 from torchbft import attacks
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
+from torchbft.features.audit import interface as io
+from torchbft.features.audit.ledger import queries as audits
+from torchbft.features.audit.ledger.events import AuditOutcome
+from torchbft.features.audit.simulator.part import Audits, audited_run
+from torchbft.features.credit.ledger.claims import Seat
+from torchbft.features.credit.simulator.part import Stakes, application_of
+from torchbft.features.pacing.ledger.transition import steps_of
+from torchbft.features.rollouts.ledger.events import TicketOutcome
+from torchbft.features.rollouts.simulator import SimulatedRollouts, rollout_run
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.runspec import Training
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round.features.audit import interface as io
-from torchbft.protocols.round.features.audit import queries as audits
-from torchbft.protocols.round.features.audit.events import AuditOutcome
-from torchbft.protocols.round.features.credit.claims import Seat
-from torchbft.protocols.round.features.pacing.ledger import steps_of
-from torchbft.protocols.round.features.rollouts.events import TicketOutcome
 from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.protocols.round.ledger.jury import jury_of
 from torchbft.protocols.round.ledger.membership.succession import change_error
 from torchbft.protocols.round.ledger.progress import is_stopped
 from torchbft.protocols.round.ledger.state import Juries, decode_state, extension
 from torchbft.protocols.round.roles.interface import Advance, StartTraining
-from torchbft.sim.round.features.audit import Audits, audited_run
-from torchbft.sim.round.features.credit import Stakes, application_of
-from torchbft.sim.round.features.rollouts import SimulatedRollouts, rollout_run
 from torchbft.sim.round.harness import RoundHarness, admission_of, identity_of
 
-both_versions = pytest.mark.parametrize("version", [2, 3])
+both_versions = pytest.mark.parametrize("version", [2, LATEST_VERSION])
 
 
 class Obedient(Agent):
@@ -73,7 +74,7 @@ def test_a_newcomers_fault_does_not_lower_the_rules_f(version):
     harness, used = with_newcomer(version, colluding(attacks.get("bad_opener"), "e")), set()
     harness.listeners.append(lambda _, x: used.add(x.f) if isinstance(x, Advance) else None)
     play(harness)
-    assert used == ({1} if version == 3 else {0, 1})
+    assert used == ({1} if version > 2 else {0, 1})
 
 
 @pytest.mark.covering
@@ -95,7 +96,7 @@ def test_a_newcomer_does_not_vote_on_stopping(version):
     harness = until_seated(with_newcomer(version, {}, rounds=8))
     for name in "abc":
         harness.request_stop(name)
-    assert is_stopped(play(harness).state) == (version == 3)
+    assert is_stopped(play(harness).state) == (version > 2)
 
 
 @both_versions
@@ -119,7 +120,7 @@ def test_a_newcomer_cannot_be_the_only_contributor_left(version):
     state = until_seated(with_newcomer(version, {}, "ab")).state
     members = tuple(replace(x, contributor=x.name != "b") for x in state.members)
     error = change_error(replace(state, members=members), Remove("a"))
-    assert error == ("no contributor would be left" if version == 3 else None)
+    assert error == ("no contributor would be left" if version > 2 else None)
 
 
 @pytest.mark.slow
@@ -173,7 +174,7 @@ def test_a_panel_does_not_widen_to_a_member_admitted_since(version):
 
     assert harness.cluster.run(200.0, lambda: bool(ended()))
     assert harness.application("a").state.current.f == 2
-    assert ended()[0].outcome == ("expired" if version == 3 else "convicted")
+    assert ended()[0].outcome == ("expired" if version > 2 else "convicted")
     is_reported = any("failed an audit of its honest" in text for text in harness.violations())
     assert is_reported == (version == 2)
 

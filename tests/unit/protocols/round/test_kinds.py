@@ -6,7 +6,7 @@ from dataclasses import replace as replace_field
 import pytest
 
 from round_world import World
-from torchbft.primitives.formats import Format
+from torchbft.primitives.formats import LATEST_VERSION, Flag
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.kinds import CONVICTABLE, KINDS, all_kinds
 from torchbft.protocols.round.ledger.rules import Role, StatementKind
@@ -35,7 +35,7 @@ def test_a_kind_that_chooses_its_own_slot_name_cannot_convict() -> None:
     "column",
     [
         {"role": Role.NOBODY},
-        {"needs": Format.has_extensions},
+        {"needs": Flag(since=LATEST_VERSION + 1)},
         {"limit": 0},
         {"check": lambda statement, state: "bad content"},
         {"verify": lambda statement, state, checks: "bad proof"},

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from checks import raises
 from round_world import World
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.runspec import (
     MAX_CONTRIBUTORS,
     MAX_MEMBERS,
@@ -34,7 +35,7 @@ LARGE = 10_000_000
 
 def committee(validators: int, contributors: int, powers: tuple[int, ...] = (), **options) -> World:
     """Return a run whose validators do not train, with names of the greatest length."""
-    world = World(1, **{"version": 2, **options})
+    world = World(1, **options)
     world.names = tuple(f"{index:032d}" for index in range(validators + contributors))
     members = []
     for index, name in enumerate(world.names):
@@ -73,7 +74,7 @@ def test_the_largest_run_decides_a_round_and_certifies_it_with_weighted_votes() 
     assert "64 validators" in change_error(world.state, world.admit("y", contributor=False))
 
 
-@pytest.mark.parametrize(("version", "is_allowed"), [(1, False), (2, True)])
+@pytest.mark.parametrize(("version", "is_allowed"), [(1, False), (LATEST_VERSION, True)])
 def test_a_65th_member_needs_version_2(version: int, is_allowed: bool) -> None:
     world = committee(4, 60, version=version)
     assert (change_error(world.state, world.admit("x", validator=False)) is None) == is_allowed
@@ -81,7 +82,7 @@ def test_a_65th_member_needs_version_2(version: int, is_allowed: bool) -> None:
 
 def test_a_run_file_with_the_largest_roster_is_read_back() -> None:
     names = [f"{index:032d}" for index in range(MAX_ROSTER)]
-    run = simulated_run(names, rounds=1, version=2, validators=MAX_MEMBERS, committee_trains=False)
+    run = simulated_run(names, rounds=1, validators=MAX_MEMBERS, committee_trains=False)
     assert parse_run(dump_run(run)) == run
     for changed in (
         replace(run, version=1),
@@ -105,7 +106,7 @@ def test_a_contributors_upload_does_not_grow_with_their_number(contributors: int
 
 
 def test_small_payloads_and_runs_of_validators_need_no_relay() -> None:
-    assert relays.push_targets(World(version=2).state, "peer-0", LARGE) == ()
+    assert relays.push_targets(World().state, "peer-0", LARGE) == ()
     small, large = committee(4, 4), committee(4, 100)
     assert relays.push_targets(small.state, small.names[-1], 1000) == ()
     assert relays.push_targets(large.state, large.names[-1], 1000) == large.names[:4]
@@ -114,7 +115,7 @@ def test_small_payloads_and_runs_of_validators_need_no_relay() -> None:
 @pytest.mark.slow
 def test_70_contributors_finish_with_one_model_although_a_third_and_a_relay_are_down() -> None:
     names = [f"peer-{index:02d}" for index in range(70)]
-    harness = RoundHarness(simulated_run(names, rounds=1, version=2, validators=4))
+    harness = RoundHarness(simulated_run(names, rounds=1, validators=4))
     running = names[1:48]
     harness.start(*running)
     assert harness.cluster.run(600.0, lambda: len(harness.finished) == len(running))

@@ -3,6 +3,7 @@
 import pytest
 
 from round_scenario import HONEST, NEVER, TIMING, Scenario, Script, byzantine, omits
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.roles import interface as io
 from torchbft.protocols.round.roles.stall_detector import MAX_NOTICE_GAP, SILENCE_LIMIT
@@ -17,7 +18,7 @@ def pausing(seconds: float, number: int = 2) -> Script:
 
 
 @pytest.mark.covering
-@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize("version", [1, LATEST_VERSION])
 @pytest.mark.parametrize("number", [0, 2])
 @pytest.mark.parametrize("seconds", [12.0, 120.0, pytest.param(HOURS, marks=pytest.mark.slow)])
 def test_a_pause_at_all_members_loses_no_update(seconds: float, number: int, version: int) -> None:
@@ -66,15 +67,30 @@ def test_a_long_wait_keeps_naming_the_members_it_waits_for() -> None:
 
 
 def test_a_peer_that_restarts_during_the_wait_counts_the_commitments_on_the_ledger() -> None:
-    run = Scenario(HONEST, HONEST, pausing(NEVER), pausing(NEVER)).begin()
+    run = Scenario(HONEST, HONEST, pausing(NEVER), pausing(NEVER), m_min=2).begin()
     run.until(lambda: 1 in run.decided and len(run.state.current.of_kind("commit")) == 2)
     run.restart(*run.names)
-    assert list(run.until(lambda: run.void, 10 * TIMING.first_round).void) == [2]
+    assert run.until(lambda: 2 in run.decided, 10 * TIMING.first_round).decided[2] == run.names[:2]
 
 
-def test_more_than_f_members_that_keep_pace_void_the_round_of_the_others() -> None:
-    run = Scenario(HONEST, HONEST, pausing(120), pausing(120)).begin().finish(LONG)
-    assert run.void == {2: "2 commitments where 3 are needed"}
+@pytest.mark.parametrize(
+    ("version", "void"), [(1, {2: "2 commitments where 3 are needed"}), (LATEST_VERSION, {})]
+)
+def test_a_pause_at_half_of_the_members_voids_the_round_only_in_version_1(
+    version: int, void: dict[int, str]
+) -> None:
+    run = Scenario(HONEST, HONEST, pausing(120), pausing(120), version=version).begin()
+    assert run.finish(LONG).void == void
+
+
+def test_the_run_halts_and_names_needed_members_that_never_commit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("torchbft.protocols.round.roles.stall_detector.SILENCE_LIMIT", 600.0)
+    run = Scenario(HONEST, HONEST, pausing(NEVER), pausing(NEVER)).begin()
+    assert "peer-2, peer-3 in round 2" in run.until_halted(1200.0)
+    assert run.now > 600.0
+    assert run.void == {}
 
 
 @pytest.mark.parametrize("limit", [600.0, pytest.param(SILENCE_LIMIT, marks=pytest.mark.slow)])

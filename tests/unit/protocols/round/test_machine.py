@@ -126,8 +126,12 @@ def test_the_secret_seed_is_not_in_a_repr() -> None:
 # --- Timeouts -------------------------------------------------------------------------------------
 
 
+TWO_SUFFICE = {"m_min": 2}
+"""Otherwise the round would need this peer's update, and its commit window would stay open."""
+
+
 def test_a_timeout_fires_without_any_message() -> None:
-    driver = Driver()
+    driver = Driver(**TWO_SUFFICE)
     driver.give(INITIAL)
     effects = driver.block(*(driver.ready(name) for name in (B, C, D)), at=1.0)
     assert [effect.from_root for effect in of(effects, io.StartTraining)] == [INITIAL.root]
@@ -138,7 +142,7 @@ def test_a_timeout_fires_without_any_message() -> None:
 
 
 def test_a_timeout_vote_lists_and_relays_the_statements_held() -> None:
-    driver = started()
+    driver = started(**TWO_SUFFICE)
     final, held = driver.commit(B, 0), driver.commit(C, 0)
     driver.block(final, at=0.1)
     driver.give(io.TxReceived(held), 0.2)
@@ -153,7 +157,7 @@ def test_a_timeout_vote_lists_and_relays_the_statements_held() -> None:
 def test_a_flood_of_membership_votes_evicts_no_commitment(monkeypatch: pytest.MonkeyPatch) -> None:
     """If it did, timeout votes would list nothing and a leader could censor any member."""
     monkeypatch.setattr(arrivals, "MAX_HELD_SLOTS", 8)
-    driver = started()
+    driver = started(**TWO_SUFFICE)
     for port in range(1, 21):
         vote = driver.vote(D, driver.admit("new", port=port))
         assert driver.application.validation_error(vote) is None
@@ -309,7 +313,7 @@ def test_voiding_a_decided_round_replaces_its_result() -> None:
 
 
 def test_the_round_that_an_early_stop_drops_is_not_void() -> None:
-    driver = decided_without_a(version=2)
+    driver = decided_without_a()
     driver.block(*(driver.stop(name) for name in (B, C, D)))
     assert driver.machine.results.get(1) == RoundResult(False, False, "run-stopped")
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from round_world import World
 from torchbft.primitives.abci import ValidatorUpdate
 from torchbft.primitives.evidence import Evidence, Fault
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.ids import Height
 from torchbft.primitives.keys import verify
 from torchbft.primitives.runspec import VOTED_DOMAIN, VOTING_DOMAIN, voted_body, voting_body
@@ -42,6 +43,15 @@ def vote_error(world: World, change: object, author: str = "peer-0") -> str | No
 
 def names(world: World) -> list[str]:
     return [member.name for member in world.state.current.members]
+
+
+def rejections(world: World, *changes: object) -> list[str]:
+    """Pass these changes in round 0, and return why its end rejects some."""
+    world.pass_change(*changes)
+    assert len(world.state.passed) == len(changes)
+    world.play_round(0)
+    (changed,) = world.events_of(ev.MembershipChanged)
+    return [reason for _, reason in changed.refused]
 
 
 def convicted(world: World, *members: str) -> World:
@@ -327,19 +337,23 @@ def test_a_certificate_from_another_run_or_a_run_file_is_rejected() -> None:
         assert vote_error(world, change) is None
 
 
-def test_a_change_is_validated_against_those_that_passed_before_it() -> None:
-    """Of two changes that exclude each other, the second is rejected or dropped."""
-    world = World(2).start()
+@pytest.mark.parametrize("version", [1, LATEST_VERSION])
+def test_of_two_changes_that_exclude_each_other_the_second_is_rejected(version: int) -> None:
+    world = World(2, version=version).start()
+    assert rejections(world, Remove("peer-0"), Remove("peer-1")) == ["no validator would be left"]
+    assert names(world) == ["peer-1"]
+
+
+@pytest.mark.parametrize(
+    ("version", "error"), [(4, "no validator would be left"), (LATEST_VERSION, None)]
+)
+def test_a_vote_that_leaves_too_few_members_is_invalid_only_before_version_5(
+    version: int, error: str | None
+) -> None:
+    """Later, further votes of the round may make up for it."""
+    world = World(2, version=version).start()
     world.pass_change(Remove("peer-0"))
-    assert vote_error(world, Remove("peer-1")) == "no validator would be left"
-    world = World(2).start()
-    world.pass_change(Remove("peer-0"), Remove("peer-1"))
-    assert len(world.state.passed) == 2
-    world.play_round(0)
-    (changed,) = world.events_of(ev.MembershipChanged)
-    assert len(names(world)) == 1
-    assert [reason for _, reason in changed.refused] == ["no validator would be left"]
-    assert len(changed.made) == 1
+    assert vote_error(world, Remove("peer-1")) == error
 
 
 def test_which_of_two_conflicting_changes_is_applied_ignores_block_order() -> None:
@@ -353,12 +367,16 @@ def test_which_of_two_conflicting_changes_is_applied_ignores_block_order() -> No
     assert len(made) == 1
 
 
-def test_the_last_contributor_cannot_be_removed() -> None:
+@pytest.mark.parametrize(
+    ("name", "reasons"), [("peer-0", ["no contributor would be left"]), ("peer-1", [])]
+)
+def test_the_last_contributor_cannot_be_removed(name: str, reasons: list[str]) -> None:
     members = World(2).genesis.members
-    validator_only = replace(members[1], contributor=False)
-    world = World(2, members=(members[0], validator_only), f=0, m_min=1).start()
-    assert vote_error(world, Remove("peer-0")) == "no contributor would be left"
-    assert vote_error(world, Remove("peer-1")) is None
+    members = (members[0], replace(members[1], contributor=False))
+    world = World(2, members=members, f=0, m_min=1).start()
+    assert rejections(world, Remove(name)) == reasons
+    old = World(2, members=members, f=0, m_min=1, version=1).start()
+    assert vote_error(old, Remove(name)) == next(iter(reasons), None)
 
 
 def test_a_convicted_member_can_neither_rotate_nor_return() -> None:
@@ -413,14 +431,22 @@ KRUM = "krum"
 """A rule that needs n ≥ 2f + 3."""
 
 
-def test_a_change_that_leaves_the_rule_too_few_updates_is_rejected() -> None:
+@pytest.mark.parametrize(
+    ("change_in", "reasons"),
+    [
+        (lambda world: world.admit("peer-9"), ["the rule needs 9 updates for f=3, but n - f is 7"]),
+        (lambda world: Remove("peer-8"), ["the rule needs 7 updates for f=2, but n - f is 6"]),
+        (lambda world: world.rotate("peer-8"), []),
+    ],
+    ids=["admit", "remove", "rotate"],
+)
+def test_a_change_that_leaves_the_rule_too_few_updates_is_rejected(
+    change_in, reasons: list[str]
+) -> None:
     world = World(9, f=2, m_min=7, rule=KRUM).start()
-    assert (
-        vote_error(world, world.admit("peer-9"))
-        == "the rule needs 9 updates for f=3, but n - f is 7"
-    )
-    assert vote_error(world, Remove("peer-8")) == "the rule needs 7 updates for f=2, but n - f is 6"
-    assert vote_error(world, world.rotate("peer-8")) is None
+    assert rejections(world, change_in(world)) == reasons
+    old = World(9, f=2, m_min=7, rule=KRUM, version=1).start()
+    assert vote_error(old, change_in(old)) == next(iter(reasons), None)
 
 
 def test_a_conviction_lowers_f_until_the_rule_can_run() -> None:

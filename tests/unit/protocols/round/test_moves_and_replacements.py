@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from round_world import World
 from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.incentives import Stake
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import encode
@@ -21,7 +22,7 @@ LOST, LEFT = "peer-3", ("peer-0", "peer-1", "peer-2")
 MOVE = Move("peer-0", "new.example.org", 7800, 7900)
 
 
-def world_of(version=4, **fields):
+def world_of(version=LATEST_VERSION, **fields):
     """Return a running world whose members have an address, and these fields."""
     members = World(4).genesis.members
     fields = {"host": "old.example.org", "port": 7700, **fields}
@@ -118,9 +119,10 @@ def test_a_convicted_or_removed_member_has_no_successor():
     assert change_error(removed.state, succession(removed))
 
 
+@pytest.mark.parametrize("version", [4, LATEST_VERSION])
 @pytest.mark.parametrize("has_stake", [False, True])
-def test_votes_cannot_separate_a_member_from_its_stake(has_stake):
-    run = simulated_run("abcd", rounds=3, version=4)
+def test_a_member_with_stake_can_be_replaced_from_version_5_on(has_stake, version):
+    run = simulated_run("abcd", rounds=3, version=version)
     run = replace(run, stake=Stake()) if has_stake else run
     error = change_error(create_application(run).state, RoundHarness(run).lose("d"))
-    assert bool(error) == has_stake
+    assert bool(error) == (has_stake and version == 4)

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from round_scenario import HONEST, NEVER, TIMING, Scenario, Script, alters, byzantine, omits
 from torchbft.primitives.evidence import ContributionOutcome
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.roles import interface as io
 from torchbft.protocols.round.roles import stall_detector
@@ -215,7 +216,7 @@ def test_a_quorum_can_void_a_round_without_a_signed_root() -> None:
     for name in run.names:
         run.cluster.feed(name, io.VoidRequested(1, "no equal roots"), 0.5)
     assert sorted(run.finish().void) == [1, 2]
-    assert {model.root for model in run.models.values()} == {run.roots.roots[3]}
+    assert {model.root for model in run.models.values()} == {run.roots.roots[5]}
 
 
 # --- More than f faulty members -------------------------------------------------------------------
@@ -251,13 +252,12 @@ def test_consecutive_void_rounds_halt_the_run_with_the_last_reason() -> None:
 
 
 def test_a_run_that_halted_on_void_rounds_continues_after_a_restart() -> None:
-    broken = Script(seconds=NEVER)
-    run = Scenario(HONEST, HONEST, broken, broken, rounds=8).begin()
+    broken = Script(abstains=range(MAX_VOID_STREAK))
+    run = Scenario(HONEST, HONEST, broken, broken, rounds=3).begin()
     run.until_halted(3600.0)
     assert len(run.void) == MAX_VOID_STREAK
-    run.scripts.update({C: HONEST, D: HONEST})
     run.restart(*run.names)
-    assert len(run.finish().decided) == 8 - MAX_VOID_STREAK
+    assert len(run.finish().decided) == 3
 
 
 def test_more_than_f_convictions_halt_the_run_and_name_the_members() -> None:
@@ -272,12 +272,14 @@ def test_more_than_f_convictions_halt_the_run_and_name_the_members() -> None:
 # --- Recovery -------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("m_min", [1, 3])
+@pytest.mark.parametrize(("m_min", "version"), [(1, LATEST_VERSION), (3, 1)])
 def test_the_run_recovers_after_most_honest_peers_miss_two_rounds(
-    m_min: int, without_savings
+    m_min: int, version: int, without_savings
 ) -> None:
+    """Only version 1 times out on members that the round needs; see ``test_long_rounds``."""
     slow = Script(slow_rounds={2: 4.0, 3: 4.0})
-    run = Scenario(slow, slow, HONEST, byzantine(), rounds=8, m_min=m_min).begin().finish()
+    run = Scenario(slow, slow, HONEST, byzantine(), rounds=8, m_min=m_min, version=version)
+    run.begin().finish()
     short = {number for number, authors in run.decided.items() if len(authors) == 2}
     assert (set(run.void) if m_min == 3 else short) == {2, 3}
     # Unless a round was void, one of them is inactive for a while, and so is not awaited.

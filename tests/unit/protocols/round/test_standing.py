@@ -4,12 +4,12 @@ import pytest
 from msgspec.structs import replace
 
 from credit_runs import accounts_of, play, staked_run
+from torchbft.features.audit.simulator.part import Audits, audited_run
+from torchbft.features.credit.ledger.summary import summarize_accounts
+from torchbft.features.rollouts.simulator import SimulatedRollouts, rollout_run
 from torchbft.primitives.incentives import Credit
-from torchbft.protocols.round.features.credit.summary import summarize_accounts
 from torchbft.protocols.round.ledger.standing import standing, standings
 from torchbft.report.standings import describe_standings
-from torchbft.sim.round.features.audit import Audits, audited_run
-from torchbft.sim.round.features.rollouts import SimulatedRollouts, rollout_run
 from torchbft.sim.round.harness import RoundHarness
 
 

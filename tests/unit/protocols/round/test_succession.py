@@ -6,7 +6,7 @@ import pytest
 
 from membership_search import ledger_with, play_round, violations
 from thinning import further
-from torchbft.protocols.round.features.credit import deposits, staking
+from torchbft.features.credit.ledger import deposits, staking
 from torchbft.protocols.round.ledger.membership import guests, roster, together
 from torchbft.protocols.round.ledger.state import next_round_members
 from torchbft.runfile import continuation

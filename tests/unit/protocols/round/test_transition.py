@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from round_world import World
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.evidence import ContributionOutcome, Evidence, Fault
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.ledger import events as ev
@@ -363,32 +364,36 @@ def test_at_most_f_members_are_inactive_longest_absent_first() -> None:
     assert inactive == ["peer-5", "peer-6"], "f = 2; peer-4 was absent for a shorter time"
 
 
-def test_recovery_takes_twice_as_many_rounds_each_time() -> None:
-    world = started(4, rounds=60)
+@pytest.mark.parametrize(("version", "first"), [(6, 2), (LATEST_VERSION, 1)])
+def test_late_statements_recover_a_member_in_twice_as_many_rounds_each_time(
+    version: int, first: int
+) -> None:
+    world = started(4, rounds=60, version=version)
+    others = tuple(n for n in world.names if n != "peer-2")
     number = 0
-    for count, needed in ((1, 2), (2, 4)):
+    for count, needed in ((1, first), (2, 2 * first)):
         absent_rounds(world, "peer-2", range(number, number + 2))
         number += 2
         assert world.state.member("peer-2").inactive
         assert world.state.member("peer-2").inactive_count == count
         rounds = 0
         while world.state.member("peer-2").inactive:
-            world.play_round(number)
+            world.play_round(number, others)
+            world.block(world.commit("peer-2", number), world.open("peer-2", number))  # too late
             number, rounds = number + 1, rounds + 1
         assert rounds == needed + 1, "recovery is evaluated one round in arrears"
     assert "peer-2" in world.state.current.expected
     assert MAX_RECOVERY_ROUNDS == 64
 
 
-def test_late_statements_count_towards_recovery() -> None:
-    world = started(4, rounds=60)
-    others = tuple(n for n in world.names if n != "peer-2")
+@pytest.mark.parametrize(("version", "count"), [(6, 1), (LATEST_VERSION, 0)])
+def test_an_accepted_update_resets_the_backoff_from_version_7_on(version: int, count: int) -> None:
+    world = started(4, rounds=60, version=version)
     absent_rounds(world, "peer-2", range(2))
     for number in range(2, 5):
-        world.play_round(number, others)
-        world.block(world.commit("peer-2", number), world.open("peer-2", number))
-    world.play_round(5, others)
-    assert not world.state.member("peer-2").inactive
+        world.play_round(number)
+    member = world.state.member("peer-2")
+    assert (member.inactive, member.inactive_count) == (False, count)
 
 
 def test_convicted_members_are_not_awaited() -> None:
@@ -558,11 +563,15 @@ def test_voiding_a_decided_round_also_voids_the_next() -> None:
     assert world.events_of(ev.RoundDecided)[-1].round == 3
 
 
-def test_the_last_round_can_be_voted_void() -> None:
-    world = started(4, rounds=1)
+@pytest.mark.parametrize(
+    ("version", "phase"), [(1, RoundPhase.FINISHED), (LATEST_VERSION, RoundPhase.COMMIT)]
+)
+def test_the_last_round_can_be_voted_void(version: int, phase: RoundPhase) -> None:
+    """From version 2 on, another round makes up for it."""
+    world = started(4, rounds=1, version=version)
     world.play_round(0)
     world.block(*(world.void(name, 0) for name in world.names[:3]))
-    assert world.state.phase == RoundPhase.FINISHED
+    assert world.state.phase == phase
     assert world.events_of(ev.RoundVoid)[-1].reason == "voted-void"
 
 

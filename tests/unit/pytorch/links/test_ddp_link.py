@@ -17,7 +17,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, TensorDataset
 
 import torchbft
+from torchbft.errors import UnfinishedError
 from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.links.base import RunOver
 from torchbft.pytorch.round import round_files
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.sharding.ranks import Ranks
@@ -224,3 +226,42 @@ def test_all_ranks_agree_on_what_is_restored(
     for process in ranks:
         process.join(PATIENCE_S)
     assert [process.exitcode for process in ranks] == [0, 0]
+
+
+def failing_rank(
+    rank: int, store: str, points: TensorDataset, answer: Callable[[object], None]
+) -> None:
+    torch.set_num_threads(1)
+    dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=2)
+    run = local_run(1, training=TRAINING, data={"samples": 96})
+    model = DistributedDataParallel(build(seed=5))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    node = SoloNode(run) if rank == 0 else None
+    if node is not None:
+        node.outcome = lambda _: RunOver(
+            "halted", "the disk is full", node.swarm._rounds.state, "storage"
+        )
+    swarm = torchbft.join(run, model, optimizer, process_group=dist.group.WORLD, link=node)
+    with pytest.raises(UnfinishedError) as caught:
+        trained(swarm, model, points)
+    answer((caught.value.code, str(caught.value), caught.value.hint))
+    dist.destroy_process_group()
+
+
+def test_all_ranks_raise_alike_if_the_run_does_not_finish(
+    points: TensorDataset, tmp_path: Path
+) -> None:
+    context = multiprocessing.get_context("fork")
+    answers = context.SimpleQueue()
+    ranks = [
+        context.Process(target=failing_rank, args=(r, str(tmp_path / "store"), points, answers.put))
+        for r in range(2)
+    ]
+    for process in ranks:
+        process.start()
+    for process in ranks:
+        process.join(PATIENCE_S)
+    assert [process.exitcode for process in ranks] == [0, 0]
+    first, second = answers.get(), answers.get()
+    assert first == second
+    assert first[0] == "disk-error"

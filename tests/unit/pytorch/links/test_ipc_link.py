@@ -119,7 +119,10 @@ def node() -> Iterator[MakeNode]:
 
 def state_of(number: int = 0, model: nn.Module | None = None) -> AgreedState:
     """A state whose every parameter is ``number``."""
-    first = AgreedState.initial(model or nn.Linear(3, 2))
+    model = model or nn.Linear(3, 2)
+    for parameter in model.parameters():  # the root also covers the initial values
+        nn.init.zeros_(parameter)
+    first = AgreedState.initial(model)
     filled_D = torch.full_like(first.parameters_D, float(number))
     return dataclasses.replace(first, parameters_D=filled_D, round=number)
 
@@ -148,7 +151,7 @@ def test_polling_keeps_a_round_for_its_turn_and_logs_notices(
         assert peer.link.poll(0.01) is None
     opened = peer.link.next_round()
     assert isinstance(opened, RoundStart)
-    peer.link.submit(0, b"payload", bytes(32), bytes(32))
+    peer.link.submit(0, b"payload", bytes(32))
 
 
 def test_polling_finds_the_end_behind_unread_messages(node: MakeNode) -> None:
@@ -254,7 +257,7 @@ def test_a_round_with_private_data_brings_no_positions(node: MakeNode) -> None:
 
 def test_updates_and_reports_arrive_unchanged(node: MakeNode) -> None:
     peer = started(node, SubmitUpdate, Evaluation, Evaluation)
-    peer.link.submit(3, memoryview(b"payload"), ROOT, ROOT[::-1], 1.5)
+    peer.link.submit(3, memoryview(b"payload"), ROOT, 1.5)
     peer.link.report(3, 0.5, None, 0.25, 0.125)
     peer.link.report(4, 0.5, 0.75, None)
     peer.wait()
@@ -380,7 +383,7 @@ def play(end: ProcessLink) -> RunOver:
         opened = end.next_round()
         if isinstance(opened, RunOver):
             return opened
-        end.submit(opened.round, b"payload", ROOT, ROOT)
+        end.submit(opened.round, b"payload", ROOT)
         closed = end.outcome(opened.round)
         if isinstance(closed, RunOver):
             return closed
@@ -409,7 +412,7 @@ def test_a_node_that_exits_mid_round_leaves_the_last_agreed_state(
 def test_submitting_to_a_node_that_has_exited_does_not_raise(node: MakeNode) -> None:
     peer = started(node)
     peer.wait()
-    peer.link.submit(0, b"payload", ROOT, ROOT)
+    peer.link.submit(0, b"payload", ROOT)
     peer.link.report(0, 0.5, None, None)
     over = peer.link.outcome(0)
     assert isinstance(over, RunOver)

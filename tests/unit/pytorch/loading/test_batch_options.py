@@ -10,7 +10,7 @@ from torch import nn
 
 import torchbft
 from rank_processes import run_ranks
-from torchbft.pytorch.features.rl.task import _token_ids
+from torchbft.features.rollouts.trainer.task import _token_ids
 from torchbft.pytorch.loading.content_digest import content_digest
 from torchbft.pytorch.solo import SoloNode, local_run
 

@@ -61,7 +61,7 @@ def test_one_different_sample_changes_the_digest(make: Callable[[int], Any]) -> 
     [
         lambda: torch.rand(3),
         lambda: np.zeros(random.randrange(1, 5)),
-        lambda: np.random.default_rng().random() < 0.2,
+        lambda own=np.random.default_rng(0): own.random() < 0.2,  # noqa: B008
         object,
         lambda: f"/data/{random.SystemRandom().random()}/a.png",
     ],

@@ -6,7 +6,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 import torchbft
 from plain_member import take_step
-from torchbft.pytorch.features.audit.snapshots import load_optimizer_state, optimizer_state
+from torchbft.features.audit.trainer.snapshots import load_optimizer_state, optimizer_state
 from torchbft.pytorch.round.optimizers import cleared_state
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run

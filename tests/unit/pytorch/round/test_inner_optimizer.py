@@ -122,7 +122,7 @@ def test_rounds_that_a_peer_missed_are_caught_up(points: TensorDataset, model: n
         assert isinstance(outcome, RoundOutcome)
         behind = _after(outcome.state, 10)
         node = swarm._driver.cycle.node.link.swarm  # type: ignore[attr-defined]
-        node._state = behind
+        node._rounds.state = behind
         return dataclasses.replace(outcome, state=behind)  # a node answers with its newest state
 
     swarm._driver.cycle.node.link.outcome = late  # type: ignore[method-assign,assignment]
@@ -240,7 +240,7 @@ def test_rounds_missed_before_the_cadence_is_known_are_caught_up(
 ) -> None:
     """A member that is voted in starts from the initial state, far behind the others."""
     swarm, optimizer, scheduler = session(model, SCHEDULERS["lambda"], rounds=24)
-    swarm._driver.cycle.node.link.swarm._state = _after(swarm.state, 20)  # type: ignore[attr-defined]
+    swarm._driver.cycle.node.link.swarm._rounds.state = _after(swarm.state, 20)  # type: ignore[attr-defined]
     used = once_a_round(swarm, optimizer, scheduler, points)
     assert used[1:] == pytest.approx([0.1 / (1 + n) for n in range(21, 24)])
 

@@ -222,9 +222,9 @@ def test_a_copy_of_the_weights_does_not_undo_the_agreed_model(kind, inner_state,
 @pytest.mark.parametrize("kind", COPYING)
 def test_suspending_a_round_does_not_change_it(kind, points):
     def suspend(work):
-        work.suspend()
+        work.weights.suspend()
         torch.testing.assert_close(weights(work.model), agreed, atol=0.01, rtol=0)
-        work.unsuspend()
+        work.weights.unsuspend()
 
     steady, member = driver(points, None, kind), driver(points, None, kind)
     for each in (steady, member):
@@ -329,9 +329,9 @@ def test_schedule_free_weights_get_a_warning_only_where_they_stay_local(version,
 def test_load_agreed_shows_the_averaged_weights_and_changes_no_later_step(points):
     def show(work):
         if not work.batches:
-            work.unshift()
+            work.weights.unshift()
             assert torch.equal(weights(work.model), member.state.parameters_D.double())
-            work.unsuspend()
+            work.weights.unsuspend()
 
     member = driver(points, None, "AdamWScheduleFree")
     member.begin = lambda: (RoundDriver.begin(member), show(member.work))

@@ -10,9 +10,9 @@ from torch.nn import functional
 from checks import raises
 from plain_member import take_step
 from thread_swarm import train_members
+from torchbft.features.credit.trainer.scorer import UpdateScorer
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.data import Feed
-from torchbft.pytorch.features.scoring.scorer import UpdateScorer
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.round.local_round import LocalRound
@@ -67,7 +67,7 @@ class Trainer:
             self.model, [self.optimizer], (), RUN, start=start, residual_folder=folder
         )
         self.state = state or start
-        self.work.restore()
+        self.work.feedback.restore()
         self.work.resume(self.state)
 
     def train(self, points):

@@ -6,13 +6,13 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
 from checks import raises
 from plain_member import train
 from thread_swarm import train_members
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.round.measurement import Measurement, read_measured
-from torchbft.pytorch.round.script import privacy
 
 BATCHES = [torch.ones(16, 2)] * 5
 
@@ -89,14 +89,28 @@ def test_metrics_stay_at_their_site_unless_the_run_file_shares_them():
 
 
 @pytest.mark.slow
-def test_a_private_member_shares_only_what_it_declares_public(monkeypatch, caplog):
-    monkeypatch.setattr(privacy, "adds_noise", lambda optimizer: True)
-    monkeypatch.setattr(privacy, "check_private", lambda run, optimizers: None)
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_a_private_member_shares_only_what_it_declares_public(caplog):
+    from opacus import PrivacyEngine
 
-    def register(swarm, site):
+    seen = {}
+
+    def member(site, model, join):
+        model, optimizer, loader = PrivacyEngine(accountant="rdp").make_private(
+            module=model,
+            optimizer=torch.optim.SGD(model.parameters(), lr=0.1),
+            data_loader=DataLoader(TensorDataset(torch.ones(64, 2)), 16),
+            noise_multiplier=1.0,
+            max_grad_norm=1.0,
+        )
+        swarm = join(model, optimizer)
         swarm.on_round(lambda _: {"secret": 1.0})
         swarm.on_round(lambda _: {"public": 2.0}, public=True)
+        train(swarm, model, optimizer, loader, loss=lambda net, x: squared_output(net, *x))
+        seen[site] = swarm.site_metrics(timeout=60.0)
 
-    sites = metrics_seen(register, metrics={"shared": True})[0].sites
+    train_members(member, [nn.Linear(2, 1) for _ in range(4)], rounds=2, metrics={"shared": True})
+    sites = seen[0].sites
     assert (sites["peer-00"].keys(), sites["peer-01"].keys()) == ({"secret", "public"}, {"public"})
     assert "does not share them" in caplog.text

@@ -18,9 +18,10 @@ from checks import raises
 from paced_link import ScriptedNode
 from plain_member import take_step
 from small_runs import run_of
+from torchbft.features.pacing.role import HOLD
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec, dump_run
-from torchbft.protocols.round.features.pacing.role import HOLD
+from torchbft.pytorch.links.base import Signals
 from torchbft.pytorch.round.overlap import EARLY_SHARE
 from torchbft.pytorch.solo import local_run
 
@@ -211,7 +212,7 @@ class LaggingNode(ScriptedNode):
         super().submit(*arguments)
 
     def signals(self):
-        return self.due is not None and self.steps >= self.due, -1
+        return Signals(self.due is not None and self.steps >= self.due, -1, self.last_closed_round)
 
     def poll(self, timeout=0.0):
         if timeout:

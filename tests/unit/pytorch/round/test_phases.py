@@ -104,32 +104,6 @@ def test_the_architecture_page_draws_every_phase_and_event():
     assert all(event.name.lower() in diagram for event in TrainerEvent)
 
 
-class SixMethods:
-    """A user's own link, with nothing but the methods of ``NodeLink``."""
-
-    def __init__(self, run):
-        self.inner = SoloNode(run)
-        for name in ("start", "next_round", "submit", "outcome", "report", "leave"):
-            setattr(self, name, getattr(self.inner, name))
-
-
-@pytest.mark.parametrize("training", [{}, {"overlap": True}, {"adaptive_steps": True}], ids=str)
-def test_a_link_with_only_six_methods_reaches_the_same_model(training):
-    run = run_of(**training)
-    assert finish(run, SixMethods(run)).state.root() == finish(run, SoloNode(run)).state.root()
-
-
-def test_a_link_that_cannot_abstain_gets_an_empty_payload():
-    def spoil_the_first_round(swarm):
-        if swarm.ledger_round == 0:
-            swarm.model.bias.data.fill_(torch.nan)
-
-    run = run_of()
-    link = SixMethods(run)
-    assert finish(run, link, spoil_the_first_round).over.status == "finished"
-    assert link.inner.swarm.payloads[0, "peer-00"] == b""
-
-
 TRAIN_A_TASK = """
 import sys, tempfile, pathlib
 from torchbft.pytorch import task

@@ -165,7 +165,7 @@ def test_inner_steps_start_from_the_agreed_parameters_minus_part_of_the_residual
     member.begin()
     shifted = parameters(member)
     assert torch.equal(shifted, member.state.parameters_D - 0.5 * unsent)
-    member.work.suspend()
+    member.work.weights.suspend()
     assert torch.equal(parameters(member), member.state.parameters_D)
     member.work.restart()
     assert torch.equal(parameters(member), shifted)

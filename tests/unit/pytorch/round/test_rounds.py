@@ -119,7 +119,7 @@ def test_a_stopped_run_ends_the_loop_within_the_round(points: TensorDataset) -> 
 def test_a_lone_stop_vote_does_not_end_the_run(
     points: TensorDataset, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("torchbft.pytorch.round.cycle.STOP_SECONDS", 0.05)
+    monkeypatch.setattr("torchbft.pytorch.round.stop_vote.STOP_SECONDS", 0.05)
 
     def script(member: Member) -> None:
         if member.name == "peer-03":
@@ -138,17 +138,6 @@ def test_a_version_1_run_cannot_be_stopped_by_vote() -> None:
     with raises(MisuseError, "stop-unsupported") as caught:
         member.swarm.stop()
     assert caught.value.hint
-
-
-def test_a_link_with_only_the_released_methods_trains(points: TensorDataset) -> None:
-    node = SoloNode(run := run_of())
-    names = ("start", "next_round", "submit", "outcome", "report", "leave")
-    link = type("Released", (), {name: staticmethod(getattr(node, name)) for name in names})()
-    member = join(run, link)
-    with raises(MisuseError, "stop-unsupported"):
-        member.swarm.stop()
-    member.run_batches(points)
-    assert member.swarm.state.inner_step == 4 * STEPS
 
 
 def test_a_member_with_nan_abstains_and_counts_again(
@@ -221,7 +210,9 @@ def test_a_member_that_is_behind_evaluates_the_final_model(points: TensorDataset
     member.swarm.on_round(lambda round: called.append((round, member.holds_agreed_model())))
 
     def finish_elsewhere() -> None:
-        node.swarm._state = dataclasses.replace(member.swarm.state, round=4, inner_step=4 * STEPS)
+        node.swarm._rounds.state = dataclasses.replace(
+            member.swarm.state, round=4, inner_step=4 * STEPS
+        )
 
     member.run_batches(points, until=finish_elsewhere)
     assert called == [(3, True)]
@@ -233,7 +224,7 @@ def test_a_task_evaluates_its_last_round_despite_void_rounds_or_a_stop(
 ) -> None:
     class Stopping(SoloNode):
         def poll(self, timeout: float = 0.0) -> RunOver | None:
-            if self.swarm._round == stop_in:
+            if self.swarm._rounds.round == stop_in:
                 self.vote_stop()
             return super().poll(timeout)
 

@@ -17,7 +17,7 @@ from checks import raises
 from paced_link import ScriptedNode
 from plain_member import regression_loss, take_step
 from rank_processes import run_ranks
-from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.pytorch.round.round_files import RoundFiles
 from torchbft.pytorch.round.script.packing import pack, unpack
 from torchbft.pytorch.sharding.ranks import Ranks
@@ -118,7 +118,7 @@ def test_a_member_that_was_away_is_told_how_old_its_state_is(tmp_path, caplog):
     tallied(tmp_path, crash=1)
     later, *_ = tallied(tmp_path / "other", crash=3)
     assert tallied(tmp_path, resume=later)[2] == {"steps": 2 * STEPS, "rounds": [0, 3]}
-    assert "2 round(s) that this member missed" in caplog.text
+    assert "2 rounds that this member missed" in caplog.text
 
 
 def test_a_kept_object_that_holds_the_model_does_not_replace_the_agreed_weights(tmp_path, caplog):
@@ -313,7 +313,6 @@ def test_ranks_read_each_sample_once_and_keep_their_own_positions(is_split, tmp_
 def test_weights_that_are_written_between_rounds_are_reported(caplog):
     model, optimizer = parts()
     swarm = torchbft.join(RUN, model, optimizer, link=SoloNode(RUN), private=True)
-    model.bias.data.zero_()
 
     @swarm.on_round
     def prune(round):
@@ -323,7 +322,38 @@ def test_weights_that_are_written_between_rounds_are_reported(caplog):
     for batch in swarm.batches(DATA):
         step(model, optimizer, batch)
         assert ("in on_round" in caplog.text) == (swarm.round == 3)
-    assert "'bias' after join" in caplog.text
+
+
+def test_weights_that_are_loaded_after_join_are_rejected_before_training():
+    model, optimizer = parts()
+    swarm = torchbft.join(RUN, model, optimizer, link=(node := SoloNode(RUN)), private=True)
+    model.bias.data.zero_()
+    with raises(MisuseError, "weights-after-join"):
+        next(swarm.batches(DATA))
+    assert node.swarm.payloads == {}
+
+
+def test_a_checkpoint_that_is_loaded_after_a_restart_gives_way_to_the_agreed_model():
+    model, optimizer = parts()
+    swarm = torchbft.join(RUN, model, optimizer, link=SoloNode(RUN), private=True)
+    for batch in swarm.batches(DATA):
+        if swarm.round == 1:
+            break
+        step(model, optimizer, batch)
+    agreed = model.bias.detach().clone()
+    node = SoloNode(RUN, resume=swarm.state)
+    with torchbft.join(RUN, model, optimizer, link=node, private=True) as swarm:
+        model.bias.data.zero_()
+        assert swarm.begin()
+        assert model.bias.equal(agreed)
+
+
+def test_a_cast_after_join_is_reported_as_another_layout():
+    model, optimizer = parts()
+    swarm = torchbft.join(RUN, model, optimizer, link=SoloNode(RUN), private=True)
+    model.double()
+    with raises(MisuseError, "layout-mismatch"):
+        swarm.begin()
 
 
 @pytest.mark.parametrize("agreed", [1, 3])

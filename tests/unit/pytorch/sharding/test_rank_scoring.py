@@ -17,13 +17,14 @@ from torch.utils.data import TensorDataset
 import torchbft
 from judging_node import candidates_of
 from rank_processes import run_ranks
-from torchbft.node.features.jobs import SCORE_JOB, SCREEN_JOB, ScoreRequest
+from torchbft.features.credit.jobs import SCORE_JOB, ScoreRequest
+from torchbft.features.scoring.ledger import MAX_SCORE, decode_scores
+from torchbft.features.screening.in_process import request_in
+from torchbft.features.screening.jobs import SCREEN_JOB
+from torchbft.features.screening.ledger.attempts import Attempt, ScreeningQuestion
+from torchbft.features.screening.trainer.approximation import ApproximateModel
+from torchbft.features.screening.trainer.judge import UpdateJudge
 from torchbft.primitives.wire import decode, encode
-from torchbft.protocols.round.features.credit.scores import MAX_SCORE, decode_scores
-from torchbft.protocols.round.features.screening.attempts import Attempt, ScreeningQuestion
-from torchbft.pytorch.features.screening.approximation import ApproximateModel
-from torchbft.pytorch.features.screening.in_process import request_in
-from torchbft.pytorch.features.screening.judge import UpdateJudge
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.solo import SoloNode, local_run

@@ -531,7 +531,7 @@ def test_the_others_exit_if_a_rank_dies_while_they_wait(victim, monkeypatch):
             node.outcome = lambda _: os._exit(1)
             monkeypatch.setattr(ranks.Ranks, "receive", die_on_heartbeat)
             monkeypatch.setattr(
-                "torchbft.pytorch.links.ranks.RankClient.submit", lambda *_: waiting.append(1)
+                "torchbft.pytorch.links.base.NodeLink.submit", lambda *_: waiting.append(1)
             )
         with raises(HaltError, "rank-lost"):
             scripted(run, "fsdp3", node)

@@ -8,18 +8,18 @@ from msgspec import structs
 
 from checks import raises
 from torchbft.cli.main import main
+from torchbft.features.audit.ledger import rules as audit
+from torchbft.features.audit.ledger import selection
+from torchbft.features.audit.ledger.records import AuditSettings
+from torchbft.features.audit.simulator.part import Audits, audited_run
+from torchbft.features.credit.ledger import accounts, rewards, seats
+from torchbft.features.credit.ledger.bridge import stake_state
+from torchbft.features.credit.simulator.part import funds_violations
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Audit
-from torchbft.protocols.round.features.audit import rules as audit
-from torchbft.protocols.round.features.audit import selection
-from torchbft.protocols.round.features.audit.records import AuditSettings
-from torchbft.protocols.round.features.credit import accounts, rewards, seats
-from torchbft.protocols.round.features.credit.bridge import stake_state
 from torchbft.protocols.round.ledger import rules
 from torchbft.protocols.round.ledger.state import with_extension
 from torchbft.sim.round.feature_fuzz import FeatureFuzzer, parse_features, run
-from torchbft.sim.round.features.audit import Audits, audited_run
-from torchbft.sim.round.features.credit import funds_violations
 from torchbft.sim.round.harness import RoundHarness, simulated_run
 
 ALL = parse_features("all")

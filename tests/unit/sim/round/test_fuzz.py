@@ -11,6 +11,7 @@ import pytest
 from checks import raises
 from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols import peer
 from torchbft.protocols.pbft.certificates import Validator, ValidatorSet
@@ -61,7 +62,7 @@ def test_a_run_with_abstentions_and_a_pause_stops_by_vote(
         RoundScenario.draw(Random(0), 1),
         attackers=("quitter",),
         rounds=64,
-        version=2,
+        version=LATEST_VERSION,
         abstention_rate=0.1,
         pause=15.0,
         stop_share=1.0,
@@ -94,7 +95,8 @@ def test_seeds_cover_every_attacker_and_kind_of_network() -> None:
     assert {p.conditions.loss for p in drawn} == {0.0, 0.01, 0.1, 0.2}
     assert {p.rounds for p in drawn} == {4, 6, 64}
     assert {p.changes for p in drawn} == set(fuzz.MEMBERSHIP_CHANGES)
-    assert {p.version for p in drawn} == {1, 2}
+    assert {p.version for p in drawn} == set(range(1, LATEST_VERSION + 1))
+    assert sum(p.version == LATEST_VERSION for p in drawn) > 120
     assert len({p.describe() for p in drawn}) == 200
 
 

@@ -4,30 +4,31 @@ import pytest
 from msgspec.structs import replace
 
 from credit_runs import NAMES, in_round, play, staked_run
+from torchbft.features.audit.ledger import cases
+from torchbft.features.credit.ledger.bridge import stake_state
+from torchbft.features.credit.ledger.seats import PATIENT_ROUNDS
+from torchbft.features.credit.simulator.churn import Churn, Visit
+from torchbft.features.credit.simulator.part import Stakes, application_of
 from torchbft.primitives.evidence import Fault
-from torchbft.protocols.round.features.audit import cases
-from torchbft.protocols.round.features.credit.bridge import stake_state
-from torchbft.protocols.round.features.credit.seats import PATIENT_ROUNDS
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.protocols.round.ledger.membership.succession import automatic_error, change_error
 from torchbft.protocols.round.ledger.standing import standing
 from torchbft.protocols.round.roles.interface import Abstained, ReportFault, StartTraining
 from torchbft.runfile.continuation import final_members
 from torchbft.sim.round import feature_fuzz
-from torchbft.sim.round.churn import Churn, Visit
-from torchbft.sim.round.features.credit import Stakes, application_of
 from torchbft.sim.round.harness import RoundHarness, identity_of
 from torchbft.sim.round.invariants import HonestAreNotNamed
 
 
-def visited(guests, version=5, founders=NAMES):
+def visited(guests, version=LATEST_VERSION, founders=NAMES):
     balances = {identity_of(name).public.hex(): 10_000 for name in guests}
     run = staked_run(200, founders, version=version, admission="stake", balances=balances)
     harness = RoundHarness(run, joiners=guests)
     return harness, Churn(harness, dict.fromkeys(guests, Visit(0, 200)))
 
 
-def seated(guests, version=5):
+def seated(guests, version=LATEST_VERSION):
     harness, churn = visited(guests, version)
     play(harness, lambda: [*guests] in churn.counted.values())
     return harness, churn

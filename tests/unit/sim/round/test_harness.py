@@ -124,7 +124,7 @@ def test_a_round_that_is_voted_void_is_rolled_back() -> None:
     play(harness)
     assert set(harness.sets.void) == {1, 2}, "the following round is void too"
     assert {(peer, effect.round) for peer, effect in dropped} >= {(name, 1) for name in NAMES}
-    assert set(harness.sets.decided) == {0, 1, 3}
+    assert set(harness.sets.decided) == {0, 1, 3, 4, 5}, "two more rounds make up for them"
     assert len({model.root for model in harness.models.values()}) == 1
 
 

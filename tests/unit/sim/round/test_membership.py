@@ -264,7 +264,7 @@ def test_a_joiner_verifies_old_blocks_with_their_own_validator_sets() -> None:
 
 
 def test_three_of_four_move_one_member_and_replace_the_lost_one() -> None:
-    peers = RoundHarness(simulated_run((A, B, C, D), rounds=10, timing=QUICK, version=4))
+    peers = RoundHarness(simulated_run((A, B, C, D), rounds=10, timing=QUICK))
     peers.start()
     run_until(peers, lambda: 0 in peers.roots.roots)
     changes = Move(A, "a.example.org", 7800, 0), peers.lose(D)

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from thinning import further
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.primitives.effects import Send
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.protocols.round.roles.contributor import SKIP_FACTOR
 from torchbft.protocols.round.roles.interface import Abstained, StartTraining, StopTraining, Waiting
 from torchbft.sim.round.adversaries import ATTACKERS, from_agent
@@ -14,7 +15,7 @@ from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, simulated
 HOUR = 3600.0
 
 
-def started(names, version=4):
+def started(names, version=LATEST_VERSION):
     harness = RoundHarness(simulated_run(names, rounds=4, version=version))
     waits = []
     harness.listeners.append(lambda peer, x: isinstance(x, Waiting) and waits.append((peer, x)))
@@ -38,7 +39,7 @@ def finish(harness, names):
 
 
 @pytest.mark.covering
-@pytest.mark.parametrize("version", [2, 4])
+@pytest.mark.parametrize("version", [2, LATEST_VERSION])
 @pytest.mark.parametrize("names", ["ab", "abc"])
 def test_two_or_three_sites_wait_for_a_long_validation_and_say_so(names, version):
     harness, waits = started(names, version)
@@ -80,7 +81,7 @@ def test_a_silent_member_cannot_stall_a_round_in_which_another_abstains():
 
 def start_of_training_after_a_copy(seconds):
     """Let d copy the model in a round of 30 s, during which c crashes."""
-    run = simulated_run("abcd", rounds=4, version=7)
+    run = simulated_run("abcd", rounds=4)
     harness = RoundHarness(run, trainer=SimulatedTrainer(30.0))
     model, clock = harness.models["d"], harness.cluster.clock
     starts = {}
@@ -110,7 +111,7 @@ def test_a_member_trains_at_once_if_the_round_has_waited_for_its_copy():
 
 
 def adaptive_run(names, steps):
-    run = simulated_run(names, rounds=3, version=5)
+    run = simulated_run(names, rounds=3)
     return replace(run, training=replace(run.training, inner_steps=steps, adaptive_steps=True))
 
 

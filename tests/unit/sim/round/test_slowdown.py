@@ -7,11 +7,11 @@ import msgspec
 import pytest
 
 from thinning import further
+from torchbft.features.pacing.ledger.records import Paces
+from torchbft.features.pacing.role import Pacer
+from torchbft.features.screening.ledger.transition import ABSENT_JUDGE, UNSETTLED
 from torchbft.primitives.runspec import LATEST_VERSION
 from torchbft.protocols.peer import BlockCommitted
-from torchbft.protocols.round.features.pacing.records import Paces
-from torchbft.protocols.round.features.pacing.role import Pacer
-from torchbft.protocols.round.features.screening.ledger import ABSENT_JUDGE, UNSETTLED
 from torchbft.protocols.round.ledger.events import RoundDecided
 from torchbft.protocols.round.ledger.state import extension
 from torchbft.protocols.round.roles import waits, window_voter

@@ -7,6 +7,7 @@ import pytest
 
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Received, Tick
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.wire import encode
 from torchbft.protocols import initial_model
 from torchbft.protocols.initial_model import FetchStart, StartAnnouncement, StartMachine, StartStage
@@ -25,7 +26,7 @@ def root(letter):
     return PLANTED_ROOT if letter == "p" else sha256("test", letter.encode())
 
 
-def prepared(models, claims="", seed=0, version=7, **options):
+def prepared(models, claims="", seed=0, version=LATEST_VERSION, **options):
     """Each letter is a member's model, and ``!`` is an attacker, which sorts first in a tie."""
     names = [f"m{index:x}" for index in range(len(models))]
     attackers = [name for name, model in zip(names, models, strict=True) if model == "!"]
@@ -83,14 +84,14 @@ def flatter(start, stage, number=0):
 
 @pytest.mark.parametrize("stage", [*StartStage])
 @pytest.mark.parametrize("models", ["!yxx", "!!yyxxx"])
-@pytest.mark.parametrize("version", [6, 7])
+@pytest.mark.parametrize("version", [6, LATEST_VERSION])
 def test_the_ledger_breaks_a_tie_that_attackers_show_to_only_some(models, stage, version):
     start = prepared(models, version=version)
     harness = start.harness
     harness.start()
     flatter(start, stage)
     has_finished = harness.cluster.run(200.0, lambda: harness.finished >= {*harness.honest})
-    assert (has_finished, harness.violations()) == (version == 7, [])
+    assert (has_finished, harness.violations()) == (version >= 7, [])
 
 
 @pytest.mark.parametrize("models", ["!yxx", "!!yyxxx", "!xxxyyz"])
@@ -139,7 +140,7 @@ def violations(models, claims, version):
 
 
 @pytest.mark.parametrize("models", ["!yxx", "!xyz"])
-@pytest.mark.parametrize("version", [6, 7])
+@pytest.mark.parametrize("version", [6, LATEST_VERSION])
 def test_an_attacker_that_backs_every_model_cannot_get_two_kept(models, version):
     assert violations(models, "xyzp", version) == set()
 
@@ -189,7 +190,7 @@ def test_light_members_that_all_differ_follow_the_validators():
 
 
 def test_a_member_that_could_change_the_choice_is_awaited_only_for_a_while():
-    state = create_application(simulated_run("abcd", rounds=1, version=7)).state
+    state = create_application(simulated_run("abcd", rounds=1)).state
     machine = StartMachine("a", lambda: state)
     effects = machine.handle(StartAnnouncement(StartStage.HELD, root("x")), 0.0)
     for name in "bc":

@@ -12,20 +12,20 @@ How the ledger treats each statement is defined in ``kinds``. See ``docs/protoco
 from __future__ import annotations
 
 import hmac
-from collections.abc import Set
+from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass
 from functools import lru_cache, reduce
 from operator import or_
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Protocol
 
 import msgspec
 
 from torchbft.primitives.digests import DOMAIN_PREFIX, sha256
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import Evidence
-from torchbft.primitives.features import cached, parts
+from torchbft.primitives.features import Layer, cached
 from torchbft.primitives.keys import SigningKey, verify
-from torchbft.primitives.runspec import MAX_ROSTER
+from torchbft.primitives.runspec import MAX_ROSTER, RunSpec
 from torchbft.primitives.wire import (
     MAX_ITEM_BYTES,
     WIRE_VERSION,
@@ -232,10 +232,22 @@ CoreStatement = (
 )
 
 
+class FeatureFormats(Protocol):
+    """The fields of ``rules.FeatureRules`` that encoding and decoding need."""
+
+    settings: tuple[type[Wire], ...]
+    extensions: tuple[type[Wire], ...]
+    statements: Mapping[type[Statement], object]
+    from_run: Callable[[RunSpec], Iterable[Wire]]
+
+
+FEATURE_FORMATS: Layer[FeatureFormats] = Layer("ledger")
+
+
 @cached
 def statement_type() -> Any:
     """Return the union of all statements, those of the optional features included."""
-    added = (kind for rules in parts("ledger") for kind in rules.statements)
+    added = (kind for rules in FEATURE_FORMATS.parts() for kind in rules.statements)
     return reduce(or_, added, CoreStatement)
 
 

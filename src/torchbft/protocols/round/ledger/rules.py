@@ -13,7 +13,7 @@ from typing import Any
 
 from torchbft.primitives import formats
 from torchbft.primitives.evidence import Evidence
-from torchbft.primitives.features import cached, parts
+from torchbft.primitives.features import Layer, cached
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import Wire
 from torchbft.protocols.round.ledger.assignment import Assignment
@@ -219,10 +219,13 @@ class FeatureRules:
     notice: Callable[[object], str] = lambda event: ""
 
 
+LEDGER_PARTS: Layer[FeatureRules] = Layer("ledger")
+
+
 @cached
 def all_rules() -> tuple[FeatureRules, ...]:
     """Return the rules of all features, in the order in which they run."""
-    return tuple(sorted(parts("ledger"), key=lambda rules: rules.order))
+    return tuple(sorted(LEDGER_PARTS.parts(), key=lambda rules: rules.order))
 
 
 def enabled_rules(source: LedgerState | GenesisConfig) -> list[FeatureRules]:

@@ -23,12 +23,17 @@ from torchbft.primitives import formats
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.faults import FaultModel
-from torchbft.primitives.features import cached, parts
+from torchbft.primitives.features import cached
 from torchbft.primitives.runspec import LATEST_VERSION, Hex20OrNone, RunSpec
 from torchbft.primitives.wire import Bytes32, Count, Name, Wire, decode, encode
 from torchbft.protocols.round.ledger.assignment import Assignment, Cursor, genesis_beacon, pass_key
 from torchbft.protocols.round.ledger.changes import Change
-from torchbft.protocols.round.ledger.messages import Statement, decode_bitmap, parse
+from torchbft.protocols.round.ledger.messages import (
+    FEATURE_FORMATS,
+    Statement,
+    decode_bitmap,
+    parse,
+)
 
 MAX_STATE_BYTES = 64 * 1024 * 1024
 """Enough for 320 members × 3 rounds × 7 slots × 2 statements of the largest size."""
@@ -345,7 +350,7 @@ class GenesisConfig(Wire, frozen=True):
             assigned=run.data.mode == "assigned",
             rule=run.aggregation.rule,
         ).with_version(run.version)
-        features = tuple(one for rules in parts("ledger", run) for one in rules.from_run(run))
+        features = tuple(one for rules in FEATURE_FORMATS.parts(run) for one in rules.from_run(run))
         return FeaturedGenesis(**asdict(genesis), features=features) if features else genesis
 
     def config_error(self) -> str | None:
@@ -721,7 +726,7 @@ def next_round_members(members: tuple[LedgerMember, ...]) -> tuple[RoundMember, 
 @cached
 def _formats() -> tuple[tuple[type[GenesisConfig], ...], tuple[type[LedgerState], ...]]:
     """Return the types of a genesis and of a state, newest first."""
-    found = parts("ledger")
+    found = FEATURE_FORMATS.parts()
     settings: Any = reduce(or_, (kind for rules in found for kind in rules.settings))
     extensions: Any = reduce(or_, (x for rules in found for x in rules.extensions), CoreExtension)
     return (

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Any, ClassVar
 
 from torchbft.primitives.effects import Effect, Received
+from torchbft.primitives.features import Layer
 from torchbft.protocols.round.ledger.messages import PayloadStatus
 from torchbft.protocols.round.ledger.outcomes import payload_holders
 from torchbft.protocols.round.ledger.state import LedgerState, PayloadRef, RoundState
@@ -68,3 +69,6 @@ class FeatureRole:
                 holders = tuple(x for x in payload_holders(decided, item.author) if x != ctx.me)
                 effects.append(FetchPayload.of(decided.number, item, holders))
         return effects
+
+
+ROLE_PARTS: Layer[type[FeatureRole]] = Layer("role")

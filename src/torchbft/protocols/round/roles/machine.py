@@ -29,7 +29,6 @@ from collections.abc import Iterator, Sequence
 
 from torchbft.primitives.effects import Effect, Received
 from torchbft.primitives.errors import MisuseError
-from torchbft.primitives.features import features
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import Timing
@@ -38,7 +37,7 @@ from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger import progress
 from torchbft.protocols.round.ledger.application import RoundApplication
 from torchbft.protocols.round.ledger.kinds import kind_of
-from torchbft.protocols.round.ledger.rules import enabled_rules
+from torchbft.protocols.round.ledger.rules import LEDGER_PARTS, enabled_rules
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
 from torchbft.protocols.round.roles import interface as io
 from torchbft.protocols.round.roles.accusations import (
@@ -49,7 +48,7 @@ from torchbft.protocols.round.roles.accusations import (
 from torchbft.protocols.round.roles.aggregates import AggregateExchange
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.contributor import Contributor
-from torchbft.protocols.round.roles.feature_role import FeatureRole
+from torchbft.protocols.round.roles.feature_role import ROLE_PARTS, FeatureRole
 from torchbft.protocols.round.roles.proposals import MembershipProposals
 from torchbft.protocols.round.roles.remedies import START_ANEW, void_streak_remedy
 from torchbft.protocols.round.roles.results import RoundResults
@@ -65,8 +64,8 @@ MAX_VOID_STREAK = 5
 
 def _roles_of(state: LedgerState) -> list[type[FeatureRole]]:
     held = {rules.settings for rules in enabled_rules(state)}
-    enabled = (x for x in features() if "ledger" in x.parts and x.part("ledger").settings in held)
-    return list(dict.fromkeys(x.part("role") for x in enabled if "role" in x.parts))
+    enabled = (x for x in ROLE_PARTS.features() if LEDGER_PARTS.part_of(x).settings in held)
+    return list(dict.fromkeys(map(ROLE_PARTS.part_of, enabled)))
 
 
 class RoundMachine:

@@ -42,6 +42,7 @@ from torchbft.pytorch.sharding.transfer import copy_, on_host
 from torchbft.pytorch.sharding.whole import Shard
 from torchbft.tensors.compression import BaseCodec
 from torchbft.tensors.compression.lowbit import LowBitCodec
+from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.exact import spans
 from torchbft.tensors.files.tensor_file import STREAMED_VALUES
 from torchbft.tensors.layout import StateLayout
@@ -147,6 +148,7 @@ class ErrorFeedback:
             if name in layout.slices
         }
 
+    @standard_tensor_defaults()
     def restore(self) -> None:
         """Read what an earlier process saved."""
         settled_round = self._load(SETTLED_FILE)

@@ -30,6 +30,6 @@ def report_optimizers(run: RunSpec, optimizers: Iterable[Optimizer], node: NodeC
     """Tell the node their kind, for its advice, and warn if the run does not suit them."""
     profile = optimizer_profile(optimizers)
     if profile is MUON:
-        node.announce_optimizer(profile.name)
+        node.link.announce_optimizer(profile.name)
     if warning := overshoot_warning(run, profile):
         _log.warning("%s", warning)

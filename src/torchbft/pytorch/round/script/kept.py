@@ -17,6 +17,7 @@ from torch import nn
 
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
 from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.wording import plural
 from torchbft.pytorch.round.round_files import RoundFiles, SavedRound
 from torchbft.pytorch.round.script.packing import PackedState, pack, unpack
 from torchbft.pytorch.sharding.ranks import Ranks
@@ -235,7 +236,7 @@ class KeptObjects:
                 kept.save(step, step)
         elif step:
             missed = (step - kept.loaded_from) // self._run.training.inner_steps
-            note = f", as it was before the {missed} round(s) that this member missed"
+            note = f", as it was before the {plural(missed, 'round')} that this member missed"
             self._warn(f"restored {name!r}{note if missed else ''}")
 
     def _warn(self, message: str) -> None:

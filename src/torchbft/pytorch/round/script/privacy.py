@@ -5,7 +5,7 @@ Such an optimizer is known by its ``noise_multiplier``, and its accountant by ``
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Sized
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torchbft.primitives.errors import ConfigError, MisuseError, StorageError
 from torchbft.primitives.features import check_without
 from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.classes.hook import shifts_of
 from torchbft.pytorch.round.optimizers.optimizer_state import (
     attributes,
     optimizer_chain,
@@ -31,11 +32,6 @@ from torchbft.tensors.layout import named_tensors
 
 _DAMAGED_HINT = "restore it from a backup; without it, epsilon would leave out the earlier rounds"
 ACCOUNTANT_FILE = "privacy.state"
-NOT_POISSON = (
-    "the accountant assumes secret Poisson sampling, so epsilon is too low for this data; train on"
-    " the loader that make_private returns, in a run with private data. Pass that loader to"
-    " swarm.batches, or keep it in a variable of the function that calls join"
-)
 
 
 def adds_noise(optimizer: Optimizer) -> bool:
@@ -76,6 +72,31 @@ def check_not_private(model: nn.Module) -> None:
             where="join",
             hint="call make_private first, and pass the optimizer that it returns",
             code="optimizer-not-private",
+        )
+
+
+def sampling_error() -> MisuseError:
+    """Return the error for a private member whose batches are not those of a Poisson sampler."""
+    return MisuseError(
+        "the accountant assumes secret Poisson sampling, but the loop reads other batches, so"
+        " epsilon would be too low",
+        where="the training loop",
+        hint="train on the loader that make_private returns with poisson_sampling=True, in a run"
+        " with private data. Pass that loader to swarm.batches, or keep it in a variable of the"
+        " function that calls join",
+        code="sampling-not-private",
+    )
+
+
+def check_prior(model: nn.Module) -> None:
+    """Raise MisuseError if a private member's gradients depend on exact counts of its labels."""
+    if any(hook.is_enabled and not hook.is_public for _, _, hook in shifts_of(model)):
+        raise MisuseError(
+            "the ClassPrior makes every gradient depend on the class counts, which have no noise,"
+            " so epsilon does not cover them",
+            where="ClassPrior",
+            hint="remove the prior, or give it labels that need no protection, with public=True",
+            code="prior-not-private",
         )
 
 
@@ -195,6 +216,19 @@ class PrivacyLedger:
                 code="accountant-mismatch",
             ) from None
         return True
+
+    def check_not_lost(self) -> None:
+        """Raise StorageError if a member that has sent updates would count from zero again."""
+        is_blank = any(isinstance(x, Sized) and not len(x) for x in self._accountants)
+        if self._ranks.broadcast(is_blank and self._path is not None):
+            raise StorageError(
+                f"this member's updates have counted in this run, but it has no {ACCOUNTANT_FILE},"
+                " so epsilon would leave them out",
+                where=str(self._path or "join"),
+                hint="restore that file from a backup, or enter the steps that were spent in the"
+                " accountant's history before join",
+                code="accountant-lost",
+            )
 
     def _read(self) -> str:
         data = load_value(self._path, _DAMAGED_HINT) if self._path else None

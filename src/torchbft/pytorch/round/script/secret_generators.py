@@ -63,6 +63,9 @@ class SecretGenerators:
         self._shown: list[Any] = []
         self._found: dict[int, Any] = {}
         self._index = 0
+        self._fresh: list[tuple[torch.Generator, torch.Tensor]] = []
+        """The samplers' generators, each with its state at the last renewal."""
+        self._has_drawn = False
         self.key = ranks.broadcast(os.urandom(32))
 
     def include(self, samplers: Sequence[object]) -> None:
@@ -74,6 +77,19 @@ class SecretGenerators:
         """Return the Poisson samplers that the script has shown, or has had in its variables."""
         self._found |= {id(sampler): sampler for sampler in visible_samplers()}
         return [*self._found.values(), *self._shown]
+
+    def has_sampled(self, samplers: Sequence[object]) -> bool:
+        """Return whether the loop's batches can have come from these samplers. Collective.
+
+        One that was only found in the script's variables must have used its generator by now.
+        """
+        self._note_draws()
+        is_untestable = len(self._fresh) < len(samplers)
+        is_used = bool(self._shown) or self._has_drawn or is_untestable
+        return not self._ranks.any([not is_used])[0]
+
+    def _note_draws(self) -> None:
+        self._has_drawn |= any(not x.get_state().equal(before) for x, before in self._fresh)
 
     def sampling_error(self, samplers: Sequence[object]) -> str:
         """Return why the batches since ``renew`` were no secret, if so. Collective."""
@@ -90,12 +106,15 @@ class SecretGenerators:
         """Replace all of them. ``index`` is this rank's among those with different samples."""
         self.key = sha256("trainer/privacy-key", self.key)
         self._index = index
+        self._note_draws()
         for number, owner in enumerate((*_noisy(self._optimizers), *self.samplers())):
             for name, old in attributes(owner).items():
                 if isinstance(old, OwnGenerator) or (name == "generator" and old is None):
                     place = f"{index}/{number}/{name}".encode()
                     key = sha256("trainer/privacy", self.key, place)
                     setattr(owner, name, _replacement(old, owner, key))
+        generators = (attributes(sampler).get("generator") for sampler in self.samplers())
+        self._fresh = [(x, x.get_state()) for x in generators if isinstance(x, _SecretGenerator)]
 
 
 def _noisy(optimizers: Sequence[Optimizer]) -> Iterator[Optimizer]:

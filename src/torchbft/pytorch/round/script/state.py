@@ -11,8 +11,8 @@ from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
+from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec
-from torchbft.pytorch.classes.hook import has_prior
 from torchbft.pytorch.round.optimizers.inner_optimizer import has_step_count, unwrap_scheduler
 from torchbft.pytorch.round.optimizers.plateau import needs_metric
 from torchbft.pytorch.round.script import privacy
@@ -88,8 +88,17 @@ class ScriptState:
             privacy.check_private(run, optimizers)
             check_generators(optimizers)
         self._accountants = privacy.find_accountants(optimizers, keep.values())
+        if self.is_private and not self._accountants:
+            raise ConfigError(
+                "the optimizer is differentially private, but its accountant was not found, so"
+                " epsilon would start over after a restart",
+                where="join",
+                hint='pass keep={"accountant": accountant}',
+                code="accountant-missing",
+            )
         self.steps = StepWatch(optimizers, warn, hooks)
-        self.rates = RateWatch(() if schedulers else optimizers, warn)
+        is_scheduled = bool(schedulers) or any(hasattr(x, "optimizer") for x in keep.values())
+        self.rates = RateWatch(() if is_scheduled else optimizers, warn)
         self.weights = WeightWatch(model, warn)
         self._buffers = privacy.BufferGuard(model)
         self._has_begun = False
@@ -115,16 +124,6 @@ class ScriptState:
         self._ledger = privacy.PrivacyLedger(self._accountants, self._run, folder, self._ranks)
         if self._ledger.restore():
             self._warn("restored the privacy accountant, so epsilon covers the earlier rounds")
-        elif self._accountants and inner_step and self._ranks.broadcast(folder is not None):
-            self._warn(
-                f"the run is under way, but this member has no {privacy.ACCOUNTANT_FILE}; if it has"
-                " trained before, epsilon leaves those rounds out"
-            )
-        elif self.is_private and not self._accountants:
-            self._warn(
-                "the optimizer is differentially private, but its accountant was not found, so"
-                ' epsilon would start over after a restart; pass keep={"accountant": accountant}'
-            )
         self.kept = KeptObjects(self._run, folder, self._ranks, inner_step)
         for name, value in self._keep.items():
             if not (privacy.is_accountant(value) or self._is_joined(value)):
@@ -157,18 +156,36 @@ class ScriptState:
         self.kept.remove(source)  # if the script has listed it, that state lacks the number
         self.kept.add("data.position", passes)
 
-    def begin(self, inner_step: int) -> None:
-        """Prepare for a round. Call it before the agreed weights are loaded."""
-        self.weights.check("after join")
+    def begin(self, inner_step: int, *, has_counted: bool) -> None:
+        """Prepare for a round. Call it before the agreed weights are loaded.
+
+        ``has_counted`` is whether the ledger has accepted an update of this member.
+        """
+        if inner_step:  # the agreed model has replaced a checkpoint that the script resumes from
+            self.weights.check("after join")
+        else:
+            self._check_initial_weights()
         self.kept.begin(inner_step)
-        if self.is_private and not self._has_begun and has_prior(self._model):
-            self._warn(
-                "the ClassPrior makes every gradient depend on the class counts, which have no"
-                " noise. Differential privacy holds only if the labels that it got are public"
-            )
+        if self.is_private:
+            privacy.check_prior(self._model)
         if self._accountants and not self._has_begun:
             self._ledger.restore()  # the script may have loaded an older checkpoint since join
+            if has_counted:
+                self._ledger.check_not_lost()
         self._has_begun = True
+
+    def _check_initial_weights(self) -> None:
+        with self._ranks.together():
+            if name := self.weights.take_changed():
+                raise MisuseError(
+                    f"the script changed {name!r} after join, but training starts from the weights"
+                    " that the members have agreed on, so that would be lost",
+                    where="join",
+                    hint="load, initialize or cast the weights before join. If a forward pass or a"
+                    " constraint changes them, as Embedding(max_norm=...) does, run it once before"
+                    " join too",
+                    code="weights-after-join",
+                )
 
     def before_batch(self, inner_step: int) -> None:
         """Prepare for a batch, and begin to watch what a restart has not restored."""
@@ -189,6 +206,12 @@ class ScriptState:
         self.report_undone(self._buffers.after_batch())
         return is_within_step
 
+    def may_announce_data(self) -> bool:
+        """Return whether what torchbft finds in the data may be sent, since it has no noise."""
+        if not self.is_private:
+            privacy.check_not_private(self._model)
+        return not self.is_private
+
     def report_undone(self, names: set[str]) -> None:
         """Warn of tensors whose changes a private member has undone, if there are any."""
         if names:
@@ -206,7 +229,9 @@ class ScriptState:
     def finish(self, inner_step: int) -> str:
         """Save all state after a round. Return why its update must not be sent, if so."""
         self._has_finished = True
-        if not self.is_private:
+        if self.is_private:
+            privacy.check_prior(self._model)
+        else:
             privacy.check_not_private(self._model)
         if self._lost is not None:
             self._lost.check()
@@ -219,8 +244,8 @@ class ScriptState:
         if self.secrets is None:
             return ""
         samplers = self.secrets.samplers()
-        if not samplers:
-            self._warn(privacy.NOT_POISSON)
+        if not self.secrets.has_sampled(samplers):
+            raise privacy.sampling_error()
         return self.secrets.sampling_error(samplers)
 
     def after_void(self) -> None:

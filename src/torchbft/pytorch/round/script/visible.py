@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any, Self
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from torchbft.pytorch.round.script.kept import is_stateful
 
@@ -49,6 +50,25 @@ def stateful_attributes(owner: object) -> dict[str, Any]:
 
 def _stateful(variables: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in variables.items() if is_stateful(value)}
+
+
+def script_schedulers(
+    optimizers: Sequence[Optimizer], visible: Mapping[str, Any], kept: Iterable[object]
+) -> list[LRScheduler]:
+    """Return the script's torch schedulers for these optimizers.
+
+    Those in ``kept`` are restored anyway, and a ``SequentialLR`` steps its own parts.
+    """
+    found = [x for x in visible.values() if isinstance(x, LRScheduler)]
+    excluded = {id(x) for x in kept} | {id(part) for x in found for part in _parts(x)}
+    own = (x for x in dict.fromkeys(found) if x.optimizer in optimizers)
+    return [x for x in own if id(x) not in excluded]
+
+
+def _parts(scheduler: LRScheduler) -> Iterator[LRScheduler]:
+    for part in getattr(scheduler, "_schedulers", ()):
+        yield part
+        yield from _parts(part)
 
 
 class ModelWithLoss(nn.Module):

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from torchbft.primitives.errors import INPUT_ERRORS
+from torchbft.primitives.errors import INPUT_ERRORS, MisuseError
 from torchbft.pytorch.round.model_sync import checksum
 from torchbft.pytorch.round.optimizers.optimizer_state import hookable
 from torchbft.pytorch.round.script.packing import pack
@@ -19,36 +20,40 @@ Warn = Callable[[str], None]
 
 
 class WeightWatch:
-    """Warns of trainable weights that the script writes while no round is open."""
+    """Notices trainable weights that the script writes while no round is open."""
 
     def __init__(self, model: nn.Module, warn: Warn) -> None:
         self._model = model
         self._warn = warn
-        self._checksums: dict[str, int] = {}
+        self._checksums: dict[str, tuple[torch.dtype, int]] = {}
 
     def note(self) -> None:
         """Remember the weights."""
         reshard(self._model)  # after a forward pass, FSDP2 may hold the whole parameters
         trained = ((name, x) for name, x in self._model.named_parameters() if x.requires_grad)
-        self._checksums = {name: checksum(tensor) for name, tensor in trained}
+        self._checksums = {name: (x.dtype, checksum(x)) for name, x in trained}
 
-    def check(self, when: str) -> None:
-        """Warn if they have changed since ``note``, and forget them."""
+    def take_changed(self) -> str:
+        """Return one that has changed since ``note``, other than by a cast, and forget them."""
         before = self._checksums
         self._checksums = {}
         if not before:
-            return
+            return ""
         reshard(self._model)
-        live = dict(self._model.named_parameters())
-        changed = (
-            name for name, x in live.items() if name in before and checksum(x) != before[name]
-        )
-        if name := next(changed, None):
+        for name, tensor in self._model.named_parameters():
+            dtype, noted = before.get(name, (None, 0))
+            if tensor.dtype == dtype and checksum(tensor) != noted:
+                return name
+        return ""
+
+    def check(self, when: str) -> None:
+        """Warn if they have changed since ``note``."""
+        if name := self.take_changed():
             self._warn(
                 f"the script changed {name!r} {when}, but every round starts from the agreed model,"
-                " so that is lost. Load weights before join. To prune or clip them, do it in the"
-                " loop after optimizer.step(), at every member. To go back to an earlier round, use"
-                " torchbft continue --round"
+                " so that is lost. To prune or clip weights, do it in the loop after"
+                " optimizer.step(), at every member. To go back to an earlier round, use torchbft"
+                " continue --round"
             )
 
 
@@ -100,11 +105,18 @@ class StepWatch:
         self._has_differed = differs
 
 
-class RateWatch:
-    """Warns of a learning rate that the script sets by hand, if its counter has left the run's.
+_TAKE_THE_STEP = (
+    "loop with `for step in swarm.steps()`, or compute the rate from"
+    " `swarm.inner_step + swarm.batch_index // accumulate`"
+)
 
-    A counter starts over after a restart, runs on in a void round, and misses skipped steps. It is
-    taken to be right again whenever the script reads the run's step.
+
+class RateWatch:
+    """Watches a learning rate that the script sets by hand, from a counter of its own.
+
+    The counter is taken to be right whenever the script reads the run's step. After a restart it
+    starts over, and so does the schedule, which is an error. It also runs on in a void round, and
+    misses skipped steps. Other members can cause those, so they get a warning.
     """
 
     def __init__(self, optimizers: Sequence[Optimizer], warn: Warn) -> None:
@@ -114,24 +126,40 @@ class RateWatch:
         self._is_set_by_hand = False
         self._counted = 0
         """The batches that the script's own counter has seen."""
+        self._has_started_over = False
 
     def note_read(self, position: int) -> None:
         """Note that the script has learned the run's position, in batches."""
         self._counted = position
+        self._has_started_over = False
 
-    def end_batches(self, position: int, count: int) -> None:
-        """Count batches that began at a position of the run."""
+    def end_batches(self, position: int, count: int, *, begins_round: bool) -> None:
+        """Count batches that began at a position of the run.
+
+        Raises:
+            MisuseError: The counter has started over, and the rate changes within a round. A change
+                between rounds is no error, because it may follow the round's number.
+        """
+        if self._counted == 0 < position:
+            self._has_started_over = True
         groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
         rates = [_rate_mark(group.get("lr")) for group in groups]
         if self._rates is not None and len(rates) == len(self._rates) and rates != self._rates:
             self._is_set_by_hand = True
+            if self._has_started_over and not begins_round:
+                raise MisuseError(
+                    "this member joined a run in progress, but the script sets the learning rate"
+                    " without the run's step, so its schedule has started over",
+                    where="learning rate",
+                    hint=f"pass the scheduler to join. For a rate by hand, {_TAKE_THE_STEP}",
+                    code="schedule-started-over",
+                )
         self._rates = rates
         if self._is_set_by_hand and self._counted != position:
             self._warn(
                 "the script sets the learning rate by hand, but its own count of steps no longer"
                 " matches the run's, as happens after a restart, a void round or skipped steps."
-                " Loop with `for step in swarm.steps()`, or compute the rate from"
-                " `swarm.inner_step + swarm.batch_index // accumulate`"
+                f" To correct that, {_TAKE_THE_STEP}"
             )
         self._counted += count
 

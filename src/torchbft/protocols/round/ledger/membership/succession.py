@@ -1,6 +1,6 @@
 """The members that follow a round, whether it is decided, void, stopped or the run's last.
 
-``together`` has the rules, and ``legacy`` those of runs before version 5. All functions are pure.
+``together`` has the rules, and ``earlier`` those of runs before version 5. All functions are pure.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from torchbft.protocols.round.ledger.changes import Change
-from torchbft.protocols.round.ledger.membership import legacy, together
+from torchbft.protocols.round.ledger.membership import earlier, together
 from torchbft.protocols.round.ledger.membership.roster import Succession
 from torchbft.protocols.round.ledger.state import LedgerState
 
@@ -31,7 +31,7 @@ class _SuccessionRules(Protocol):
 def _rules(state: LedgerState) -> _SuccessionRules:
     if state.genesis.format.changes_members_together:
         return together
-    return legacy
+    return earlier
 
 
 def next_members(state: LedgerState) -> Succession:

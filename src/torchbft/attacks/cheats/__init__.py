@@ -1,1 +1,0 @@
-"""Cheats: plausible updates that are not the assigned training, and attacks on the audits."""

@@ -1,0 +1,1 @@
+"""The audits' statements, state and rules on the ledger."""

@@ -1,0 +1,1 @@
+"""Audits in the simulator: replays in virtual time, attacks and invariants."""

@@ -1,0 +1,1 @@
+"""The settlement contract, and the client that deploys and calls it."""

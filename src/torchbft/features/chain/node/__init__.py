@@ -1,0 +1,1 @@
+"""The node's bridge between the ledger and the contract."""

@@ -1,0 +1,1 @@
+"""The signed configuration's statements, state and rules on the ledger."""

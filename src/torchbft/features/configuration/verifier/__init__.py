@@ -1,0 +1,1 @@
+"""Check the files of an export against the signed configuration."""

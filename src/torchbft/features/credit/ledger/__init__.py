@@ -1,0 +1,1 @@
+"""The statements, state and rules of credit and stake on the ledger."""

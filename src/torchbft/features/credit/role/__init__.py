@@ -1,0 +1,1 @@
+"""What a peer signs for credit and stake."""

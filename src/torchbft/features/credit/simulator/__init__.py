@@ -1,0 +1,1 @@
+"""Credit and stake in the simulator: scores, orders, attacks and invariants."""

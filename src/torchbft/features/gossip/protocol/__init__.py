@@ -1,0 +1,1 @@
+"""The sans-I/O state machine of gossip. Start with ``machine``."""

@@ -1,0 +1,1 @@
+"""The rollouts' statements, state and rules on the ledger."""

@@ -1,0 +1,181 @@
+"""The base of the trainer's parts that answer jobs by measuring the user's loss."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import ClassVar
+
+from torch import Tensor, nn
+
+from torchbft.features.scoring.trainer.backoff import Backoff
+from torchbft.features.scoring.trainer.probe import LossProbe
+from torchbft.features.scoring.trainer.self_test import Inability
+from torchbft.primitives.errors import StorageError
+from torchbft.primitives.printable import printable
+from torchbft.protocols.abstentions import AbstentionCause
+from torchbft.pytorch.data import check_indexable
+from torchbft.pytorch.extensions.base import (
+    JoinedMember,
+    LossMeasure,
+    TrainerExtension,
+)
+from torchbft.pytorch.extensions.observed_loop import DataChoice
+from torchbft.pytorch.links.jobs import JobSteps, run_to_end
+from torchbft.pytorch.sharding.job_checks import is_sharded
+from torchbft.pytorch.sharding.ranks import Ranks
+
+
+class MeasuringExtension(TrainerExtension):
+    """Answers jobs that measure losses: by declining them, until a loss passes the self-test.
+
+    Attributes:
+        job_kind: The kind of those jobs.
+        probe: Runs them.
+        without_loss: Begins the warning of a member that declines.
+        consequence: Ends it.
+        holds_up_round: The round waits for the job, whose result is of no use afterwards.
+    """
+
+    job_kind: ClassVar[str]
+    probe: ClassVar[type[LossProbe]]
+    without_loss: ClassVar[str]
+    consequence: ClassVar[str]
+    holds_up_round: ClassVar[bool] = False
+
+    _create: Callable[..., LossProbe] | None = None
+    _is_sharded = False
+    _probe: LossProbe | None = None
+    """It has passed the self-test."""
+    _is_alone = False
+    """Only rank 0 has a loss, and measures without the others."""
+    _tested_after = (False, False)
+    """The loop's ``progress`` at that test. Before it has trained, its precision is unknown."""
+    _cause: AbstentionCause | None = None
+
+    def on_join(self, member: JoinedMember) -> None:
+        """Register the job, on every rank."""
+        assert member.loop is not None, "a session observes its loop"
+        self._member = member
+        self._loop = member.loop
+        self._varying = Backoff(member.current_round)
+        """A loss that varies may change what cannot be put back, so it is seldom called again."""
+        if self._expects_jobs():  # by then, training has shown how it calls the model
+            member.node.jobs.after_next_batch(self._prepare)
+        # With overlap the trainer may never wait, and scores are due within two rounds.
+        is_urgent = self.holds_up_round or self._run.training.is_overlapped
+        member.node.jobs.register(
+            self.job_kind,
+            self._run_job,
+            self._lending,
+            is_urgent=is_urgent,
+            expires=self.holds_up_round,
+        )
+
+    def _expects_jobs(self) -> bool:
+        return True
+
+    @contextmanager
+    def _lending(self) -> Iterator[None]:
+        self._prepare()
+        if self._probe is not None:
+            self._probe.before_job()
+        with self._probe.lending() if self._probe else nullcontext():
+            yield
+
+    def use_loss(
+        self, model: nn.Module, how: LossMeasure, initial_values: Mapping[str, Tensor]
+    ) -> None:
+        """Score from now on. Not collective, because a DDP script may call it on rank 0 only."""
+        if how.dataset is not None and not how.has_batch_function:
+            check_indexable(how.dataset, self._member.name)
+        self._loop.choose(DataChoice(how.dataset, how.collate, how.batch_size))
+        self._is_sharded = is_sharded(model)
+        self._probe = None
+        self._varying.reset()
+        self._create = partial(
+            self.probe, self._run, model, how.loss, initial_values=initial_values
+        )
+        self._loop.watch()
+
+    def close(self) -> None:
+        """Stop observing."""
+        self._loop.close()
+
+    def _prepare(self) -> None:
+        """Run the self-test, unless it has passed. Collective."""
+        ranks = self._member.node.ranks
+        self._is_alone = not all(ranks.gather(self._create is not None))
+        if self._is_alone:
+            if not ranks.is_first:
+                return
+            ranks = Ranks()
+        has_passed = self._probe is not None and self._tested_after == self._loop.progress
+        if all(ranks.gather(has_passed or not self._varying.is_due)):
+            return
+        self._probe = None
+        self._tested_after = self._loop.progress
+        self._report(self._self_test(ranks))
+        if self._cause == "varies":
+            self._varying.note_failure()
+
+    def _self_test(self, ranks: Ranks) -> Inability | None:
+        if self._create is None or (self._is_alone and self._is_sharded):
+            return self._missing_loss()
+        if not self._is_alone:  # the ranks read a stream together
+            self._loop.read_if_needed(self._member.current_round())
+        feeds = self._loop.feeds()
+        if len(set(ranks.gather(str([*map(type, feeds)])))) > 1:
+            return Inability("no-data", "its ranks read their data in different ways")
+        if not feeds:
+            return Inability("no-data", "the loop reads its own data")
+        share = self._member.share if ranks.size > 1 else (0, 1)
+        probe = self._create(feeds[0], ranks=ranks, share=share, member=self._member)
+        if probe.faults.must_rest:
+            return Inability("device", "repeatedly, so it rests for some rounds")
+        if (inability := probe.test(feeds)) is None:
+            self._probe = probe
+        return inability
+
+    def _missing_loss(self) -> Inability:
+        if self._member.is_private:
+            remedy = "it can judge on other data with score_with(..., public=True)"
+            return Inability("private", f"scores would reveal its data without noise, but {remedy}")
+        if self._create is not None:
+            return Inability("no-loss", "its model is sharded, so call score_with on every rank")
+        if why := self._loop.why_no_loss:
+            return Inability("no-loss", f"{why}. Pass the callback's score_with a loss of your own")
+        where = " on every rank" if self._member.node.ranks.size > 1 else ""
+        remedy = (
+            f"call swarm.score_with(loss_fn){where} before the loop, or the callback's score_with"
+        )
+        return Inability("no-loss", remedy)
+
+    def _report(self, inability: Inability | None) -> None:
+        """Let the script and the other members know of a change."""
+        cause = inability.cause if inability else None
+        if cause == self._cause:
+            return
+        self._cause = cause
+        self._member.node.link.announce_judging(cause)
+        if inability is not None:
+            text = f"{self.without_loss}, because {inability.describe()}. {self.consequence}"
+            self._member.warn(printable(text))
+
+    def _run_job(self, request: bytes) -> JobSteps:
+        if (probe := self._probe) is None:
+            return b""
+        probe.inability = None
+        steps = probe.run_job(request)
+        try:
+            # The other ranks take only one step.
+            result = run_to_end(steps) if self._is_alone else (yield from steps)
+        except StorageError:  # the node's files say nothing about the loss
+            raise
+        except Exception as error:
+            has_tripped = probe.faults.record_if_tripped()
+            self._report(Inability("device") if has_tripped else Inability.of(error))
+            raise
+        self._report(probe.inability)
+        return result

@@ -1,0 +1,1 @@
+"""Screening's statements, state and rules on the ledger."""

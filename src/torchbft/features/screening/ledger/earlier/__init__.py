@@ -1,0 +1,1 @@
+"""The rules of screening that only runs of older format versions use."""

@@ -1,1 +1,0 @@
-"""The ledger rules and roles of the optional features."""

@@ -1,1 +1,0 @@
-"""Agree on what decides a model's function besides its tensors."""

@@ -1,1 +1,0 @@
-"""Light members, which download a round's aggregate instead of its updates."""

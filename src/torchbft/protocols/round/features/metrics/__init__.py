@@ -1,1 +1,0 @@
-"""Shared metrics: the members' signed evaluations of the agreed model."""

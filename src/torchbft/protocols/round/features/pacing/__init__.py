@@ -1,1 +1,0 @@
-"""Unequal steps and overlap."""

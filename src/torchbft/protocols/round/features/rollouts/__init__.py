@@ -1,1 +1,0 @@
-"""Rollouts for reinforcement learning. The header of ``ledger.py`` has the rules."""

@@ -1,1 +1,0 @@
-"""Screening: members judge the effect of each update before the rule runs."""

@@ -1,0 +1,1 @@
+"""How features take part in a trainer, and the tools that they share. Start with ``base``."""

@@ -1,1 +1,0 @@
-"""The optional features' parts in the trainer. Start with ``extension``."""

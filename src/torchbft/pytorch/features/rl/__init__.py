@@ -1,1 +1,0 @@
-"""The trainer's part of reinforcement learning. ``torchbft.rl`` has the public names."""

@@ -1,1 +1,0 @@
-"""Pin a task or a file of weights in a run file."""

@@ -1,1 +1,0 @@
-"""Released path of ``torchbft.pytorch.features.rl``, which pinned task files import."""

@@ -1,7 +1,0 @@
-"""Released path of ``torchbft.inference.redundant``."""
-
-import sys
-
-from torchbft.inference import redundant
-
-sys.modules[__name__] = redundant

@@ -1,1 +1,0 @@
-"""The simulated work, faults and invariants of the optional features."""

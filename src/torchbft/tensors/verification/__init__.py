@@ -1,1 +1,0 @@
-"""Released path of ``torchbft.inference.verification``."""

@@ -1,1 +1,0 @@
-"""What the verifier collects about each optional feature."""

@@ -1,0 +1,1 @@
+from trainer_fixtures import close_abandoned_loops, few_rereads, model, points  # noqa: F401
