@@ -15,7 +15,7 @@ from typing import overload
 from torchbft.primitives.errors import ConfigError
 
 FIRST_VERSION = 1
-LATEST_VERSION = 7
+LATEST_VERSION = 8
 
 Wording = tuple[str, str, str]
 """A row of the manual, in Markdown: the subject, how it was before, and how it is now. A link's
@@ -94,7 +94,9 @@ class Format:
             raise ConfigError(what, where="run file", hint=hint, code="needs-version-5")
         if flag.since == 6:
             raise ConfigError(what, where="run file", hint=hint, code="needs-version-6")
-        raise ConfigError(what, where="run file", hint=hint, code="needs-version-7")
+        if flag.since == 7:
+            raise ConfigError(what, where="run file", hint=hint, code="needs-version-7")
+        raise ConfigError(what, where="run file", hint=hint, code="needs-version-8")
 
     def rounds_used(self, ended: int, counted: int) -> int:
         """Return how much of ``training.rounds`` is used up. Of the ended rounds, some counted."""
@@ -486,6 +488,17 @@ class Format:
             "After [`mask`'s rescaling](docs/protocol/compression.md#aggregation), `norm_scaling`",
             "scales updates up and down",
             "only scales down",
+        ),
+    )
+
+    # Version 8
+
+    announces_size_limit = Flag(
+        8,
+        (
+            "[The limit on an update's size](docs/protocol/waits.md#sizes) follows",
+            "the sizes of its own round",
+            "also those of the round before, and a member sends what fits",
         ),
     )
 

@@ -100,7 +100,9 @@ class _MetadataV3(_MetadataV2, frozen=True):
     """In the wire encoding, because JSON does not fix how a float is spelled."""
 
 
-_METADATA = {b"2": _MetadataV2} | dict.fromkeys((b"3", b"4", b"5", b"6", b"7"), _MetadataV3)
+_METADATA = {b"2": _MetadataV2} | {
+    b"%d" % version: _MetadataV3 for version in range(3, formats.LATEST_VERSION + 1)
+}
 
 
 def encode(header: StateHeader, entries: Mapping[str, TensorEntry]) -> Iterator[memoryview]:
