@@ -17,7 +17,7 @@ class ScriptedNode(SoloNode):
     Args:
         steps: The steps of some rounds; the others are full.
         delay: With overlap, the steps after which an outcome arrives.
-        cut: For some rounds, the steps after which the node gives up on them.
+        cut: For some rounds, the steps after which the node ends them.
     """
 
     def __init__(
@@ -32,6 +32,7 @@ class ScriptedNode(SoloNode):
         self._run, self._steps, self._delay, self._cut = run, steps or {}, delay, cut or {}
         self._round = self._taken = 0
         self.gave_up: list[tuple[int, int]] = []
+        self.stopped_short: list[tuple[int, int]] = []
 
     def plan(self, round: int) -> RoundPlan:
         training, samples = self._run.training, self._run.data.samples
@@ -49,9 +50,11 @@ class ScriptedNode(SoloNode):
         ahead = self.plan(start.round + 1) if self._run.training.is_overlapped else None
         return replace(start, **vars(self.plan(start.round)), ahead=ahead)
 
-    def submit(self, *arguments: Any) -> None:
+    def submit(self, round: int, *rest: Any) -> None:
         self._taken = 0
-        super().submit(*arguments)
+        if steps := rest[-1]:
+            self.stopped_short.append((round, steps))
+        super().submit(round, *rest)
 
     def signals(self) -> Signals:
         self._taken += 1

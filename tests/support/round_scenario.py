@@ -266,7 +266,7 @@ class Scenario(RoundHarness):
         script, number = self.scripts[peer], effect.round
         if number == script.stops_in:
             self.request_stop(peer)
-        done = partial(self._trained, peer, number, effect.from_root)
+        done = partial(self._trained, peer, effect, 0.0)
         if number in script.abstains:
             done = partial(self.cluster.feed, peer, io.Abstained(number, "NaN"))
         self.cluster.call_later(peer, script.slow_rounds.get(number, script.seconds), done)

@@ -22,7 +22,8 @@ ERROR_AREAS = {
     " features/metrics features/configuration",
     "Audits": "features/audit",
     "Credit, stake and the chain": "features/credit features/chain",
-    "Unequal steps, overlap and light members": "features/pacing features/light",
+    "Unequal steps, overlap and light members": "features/short_rounds features/pacing"
+    " features/light",
     "Gossip": "features/gossip",
     "Reinforcement learning": "features/rollouts",
     "Verification and reports": "verify report",

@@ -49,7 +49,8 @@ def sim(
         str | None,
         typer.Option(
             help="Let each seed draw some of these features: all, or a list of audits,"
-            " adaptive_steps, overlap, credit, stake, rollouts, light_members and screening."
+            " adaptive_steps, overlap, credit, stake, rollouts, light_members, screening and"
+            " short_rounds."
         ),
     ] = None,
     run_version: Annotated[

@@ -16,6 +16,7 @@ from torchbft.features.metrics import METRICS
 from torchbft.features.pacing import ADAPTIVE_STEPS, OVERLAP
 from torchbft.features.rollouts import ROLLOUTS
 from torchbft.features.screening import SCREENING
+from torchbft.features.short_rounds import SHORT_ROUNDS
 
 BUILT_IN = (
     AUDITS,
@@ -28,6 +29,7 @@ BUILT_IN = (
     SCREENING,
     METRICS,
     CONFIGURATION,
+    SHORT_ROUNDS,
     CHAIN,
     GOSSIP,
     GOSSIP_SCREENING,

@@ -375,7 +375,7 @@ class BaseSwarmCallback:
             )
         training = self.run.training
         stream = self._repeated
-        can_end_early = training.is_adaptive or training.is_overlapped
+        can_end_early = training.has_unequal_steps or training.is_overlapped
         batches = self._loader if stream is None else islice(stream, self._round_length)
         for count, batch in enumerate(batches, 1):
             swarm.observed.note_batch(batch, swarm.ledger_round)

@@ -27,6 +27,7 @@ try:
 
     from torchbft.integrations.lightning_trainer import (
         capture_callbacks,
+        end_epoch_early,
         follow_run,
         lightning_step,
         restore_callbacks,
@@ -142,8 +143,9 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
         """Join the run, and continue the Trainer's counters from the agreed step."""
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         per_epoch = any(config.interval == "epoch" for config in trainer.lr_scheduler_configs)
-        is_skipped = per_epoch and self.run.training.is_adaptive  # in a short epoch
-        hint = 'use "interval": "step", or a run without adaptive_steps'
+        training = self.run.training
+        is_skipped = per_epoch and training.is_adaptive and not training.has_short_rounds
+        hint = 'use "interval": "step", or a run with short_rounds'
         reject_conflicts([(is_skipped, "a per-epoch scheduler with adaptive_steps", hint)])
         is_scaled = self.run.audit and trainer.precision == "16-mixed"
         reject_conflicts([(is_scaled, 'precision="16-mixed" with audits', FP16_HINT)])
@@ -186,6 +188,8 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
             swarm.record(outputs["loss"] * trainer.accumulate_grad_batches)
         if (index + 1) % self._accumulate:
             return  # gradients are still accumulating
+        if swarm.ends_round(self.run.training.accumulate):
+            end_epoch_early(trainer)
         has_round_ended = self._step()
         if not has_round_ended:
             return

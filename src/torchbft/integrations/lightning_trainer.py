@@ -97,6 +97,14 @@ class _DueInterval(int):
         return 0
 
 
+def end_epoch_early(trainer: Any) -> None:
+    """Make the batch that has just ended its epoch's last, so that per-epoch schedulers step."""
+    loop = trainer.fit_loop.epoch_loop
+    if not loop._num_ready_batches_reached():
+        loop.batch_progress.is_last_batch = True
+        loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
+
+
 @contextmanager
 def skipping(trainer: Any, steps: int, batches: int, epochs: int) -> Iterator[None]:
     """Advance the counters after a round's last batch. The intervals that they pass are due."""

@@ -71,6 +71,8 @@ class SubmitUpdate(wire.Wire, frozen=True, tag="submit"):
     round: wire.Count
     trace_root: wire.Bytes32
     seconds: float
+    steps: wire.Count = 0
+    """After ``CutRound``, the steps that it took, if those were fewer than it was assigned."""
 
 
 class Abstain(wire.Wire, frozen=True, tag="abstain"):
@@ -170,7 +172,7 @@ class NextRound(wire.Wire, frozen=True):
 
 
 class CutRound(wire.Wire, frozen=True, tag="cut"):
-    """Node to trainer: the others will not wait for this round, so abstain after this step."""
+    """Node to trainer: the others will not wait for this round, so end it after this step."""
 
     round: wire.Count
 
@@ -199,6 +201,7 @@ class OpenRound(wire.Wire, frozen=True, tag="open"):
     ahead: NextRound | None = None
     batches: tuple[wire.Count, ...] | None = None
     has_counted: bool = False
+    byte_limit: wire.Count = 0
 
 
 class CloseRound(wire.Wire, frozen=True, tag="close"):

@@ -139,8 +139,8 @@ class PayloadService:
         """
         state = self._node.state
         for event in (event for event in block.events if isinstance(event, RevealsClosed)):
-            if (known := state.round_of(event.round)) is not None:
-                self._data.receiver.max_expected = size_limit(state, known, self._node.run.timing)
+            if event.round == state.current.number:
+                self._data.receiver.max_expected = size_limit(state, self._node.run.timing)
             for item in event.revealed:
                 stored = self._store.keep(item.payload_root, event.round)
                 if stored and self._store.is_transient(item.payload_root):

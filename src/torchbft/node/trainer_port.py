@@ -43,6 +43,7 @@ class TrainingAssignment:
     ahead: TrainingAssignment | None = None
     batches: tuple[int, ...] | None = None
     keeps_carry: bool = True
+    byte_limit: int = 0
 
 
 class TrainerPort:
@@ -132,7 +133,7 @@ class TrainerPort:
         self._send_pending()
 
     def cut(self, round_: int) -> None:
-        """Have the trainer give up a round, now or as soon as it begins it."""
+        """Have the trainer end a round early, now or as soon as it begins it."""
         self._cut = max(self._cut, round_)
         self._send_cut()
 
@@ -232,6 +233,7 @@ class TrainerPort:
                 ahead,
                 work.batches,
                 self._has_counted(),
+                work.byte_limit,
             )
             self._training = work.round
             self._submitted = False

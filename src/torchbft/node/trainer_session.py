@@ -77,11 +77,17 @@ class TrainerSession:
         ahead = self._plan(effect.round + 1, effect.upcoming) if effect.upcoming else None
         plan = self._plan(effect.round, effect.assignment)
         self._port.assign(
-            replace(plan, ahead=ahead, batches=effect.batches, keeps_carry=effect.keeps_carry)
+            replace(
+                plan,
+                ahead=ahead,
+                batches=effect.batches,
+                keeps_carry=effect.keeps_carry,
+                byte_limit=effect.byte_limit,
+            )
         )
 
     def stop_round(self, effect: rounds.StopTraining) -> None:
-        """Have the trainer give up a round for which it is too slow."""
+        """Have the trainer end a round for which it is too slow."""
         self._port.cut(effect.round)
 
     def on_block(self, block: BlockCommitted) -> None:
@@ -208,9 +214,8 @@ class TrainerSession:
         def stored(root: bytes) -> None:
             delivery.blobs[0].close()
             self._node.emit(UpdateStored(round_, length, message.seconds))
-            self._submitted(
-                rounds.Trained(round_, length, root, message.trace_root, message.seconds)
-            )
+            rest = message.trace_root, message.seconds, message.steps
+            self._submitted(rounds.Trained(round_, length, root, *rest))
 
         self._node.effects.in_thread(lambda: self._node.payloads.put(payload, round_), stored)
 

@@ -493,6 +493,7 @@ class Format:
 
     # Version 8
 
+    has_short_rounds = _addition(8, "[Short rounds](docs/protocol/waits.md#short-rounds)")
     announces_size_limit = Flag(
         8,
         (

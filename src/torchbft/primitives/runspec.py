@@ -130,6 +130,10 @@ class Training(_Table, frozen=True):
     """Multiplies the learning rates in the last round, if the model shares running statistics such
     as BatchNorm's. ``init`` writes 0.1 for a run of at least 16 rounds on private data.
     """
+    short_rounds: bool | msgspec.UnsetType = msgspec.UNSET
+    """A member that would be too late for a round sends the steps that it has taken. ``init``
+    writes true, except with audits, rollouts or gossip.
+    """
 
     @property
     def local_patterns(self) -> tuple[str, ...]:
@@ -145,6 +149,16 @@ class Training(_Table, frozen=True):
     def is_overlapped(self) -> bool:
         """Whether ``overlap`` is on."""
         return self.overlap is True
+
+    @property
+    def has_short_rounds(self) -> bool:
+        """Whether ``short_rounds`` is on."""
+        return self.short_rounds is True
+
+    @property
+    def has_unequal_steps(self) -> bool:
+        """Whether a member may take fewer than ``inner_steps`` steps in a round."""
+        return self.is_adaptive or self.has_short_rounds
 
 
 class Outer(_Table, frozen=True):
@@ -245,7 +259,7 @@ class Timing(_Table, frozen=True):
     first_round: Seconds = 60.0
     """The least seconds to wait for a needed member in the first round or a stalled transfer."""
     factor: Annotated[float, msgspec.Meta(ge=1.0)] = 3.0
-    """A member still counts if it is this many times as slow as the others. An attacker can slow
+    """The others wait for a member that is this many times as slow as they are. An attacker can slow
     the run down as much. ``init`` writes 2, or 1.25 with adaptive steps.
     """
     size_factor: Annotated[float, msgspec.Meta(ge=1.0, le=1e9)] | msgspec.UnsetType = msgspec.UNSET
@@ -655,6 +669,7 @@ class RunSpec(_Table, frozen=True):
             ("[storage]", self.storage, Format.prunes_payloads),
             ("training.overlap", training.overlap, Format.has_overlap),
             ("training.adaptive_steps", training.adaptive_steps, Format.has_unequal_steps),
+            ("training.short_rounds", training.short_rounds, Format.has_short_rounds),
             ("training.local", training.local, Format.has_local_tensors),
             ("training.cooldown", training.cooldown, Format.has_cooldown),
             ("timing.size_factor", self.timing.size_factor, Format.limits_sizes),

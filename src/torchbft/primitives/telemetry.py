@@ -186,7 +186,7 @@ class RoundEnded(Record, frozen=True, tag="round"):
     that count, and ``contributor_f``. None if the writer did not know the round's members.
     """
     steps: dict[str, Annotated[int, msgspec.Meta(ge=0, le=2**40)]] = {}
-    """With ``adaptive_steps``, the steps assigned to each contributor. Empty in a void round."""
+    """Each contributor's steps. Empty in a void round, and may be if all took the run's."""
     train_loss: float | None = None
     """The mean of the losses that the trainer recorded in the round; in a job, those of rank 0."""
     suspects: tuple[str, ...] | None = None

@@ -387,9 +387,9 @@ class LoopDriver:
         if self.cycle.script.end_batch():
             return True
         accumulate = self.run.training.accumulate
-        if self.checks_step_count and self._batches_left() <= accumulate:
-            cycle.script.steps.end_round(cycle.position.round_batches, accumulate)
         with self.leaving_on_error():
+            if cycle.ends_round(accumulate) and self.checks_step_count:
+                cycle.script.steps.end_round(cycle.position.round_batches, accumulate)
             if Rehearsal.active is not None:
                 Rehearsal.active.check_split()
             self._advance(accumulate)
@@ -619,7 +619,7 @@ class LoopDriver:
         script = self.cycle.script
         accumulate = self.run.training.accumulate
         count = accumulate if script.is_private else 1
-        if self.batch_index + count >= self.cycle.position.round_batches:
+        if self.cycle.ends_round(count):
             guard.check_round()  # before the update leaves
             script.steps.end_round(self.cycle.position.round_batches, accumulate)
         if not guard.needs_model_hooks:

@@ -114,6 +114,7 @@ class Swarm:
         report_evaluation: Takes the loss and accuracy that a framework found for the agreed model.
         report_measurement: Takes all metrics that a framework found for it.
         holding_link: A context in which the link outlasts the run, for a last evaluation.
+        ends_round: Returns whether so many batches in progress are the last of their round.
         folder: The directory for local state. None with a ``link``, and on ranks other than 0.
         ranks: The member's processes.
 
@@ -606,6 +607,7 @@ class Swarm:
         self.report_evaluation = driver.cycle.reports.report_evaluation
         self.report_measurement = driver.cycle.reports.report_measurement
         self.holding_link = driver.cycle.holding_link
+        self.ends_round = driver.cycle.ends_round
 
     def _register(self, name: str, apply: Callable[[LoopDriver], None]) -> None:
         """Pass a setting to the driver, and to any that replaces it."""

@@ -506,7 +506,12 @@ class LocalNode(NodeLink):
             return self._swarm.opened(self.peer)
 
     def submit(
-        self, round: int, payload: bytes | memoryview, trace_root: bytes, seconds: float = 0.0
+        self,
+        round: int,
+        payload: bytes | memoryview,
+        trace_root: bytes,
+        seconds: float = 0.0,
+        steps: int = 0,
     ) -> None:
         with self._swarm.changed:
             self._swarm.payloads[round, self.peer] = bytes(payload)

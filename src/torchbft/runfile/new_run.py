@@ -102,6 +102,7 @@ class RunSettings:
                 adaptive_steps=self.adaptive_steps or UNSET,
                 local=self.local or UNSET,
                 cooldown=COOLDOWN if cools else UNSET,
+                short_rounds=UNSET if self.audit or self.rl or self.gossip else True,
             ),
             outer=runspec.NEW_OUTER if self.contribution == "pseudo_gradient" else Outer(),
             aggregation=runspec.Aggregation(

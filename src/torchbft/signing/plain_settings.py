@@ -56,6 +56,7 @@ _CLAUSES: Mapping[str, str | Mapping[Any, str]] = {
         "reset": "your optimizer is reset every round",
     },
     "training.adaptive_steps": {True: "slower members take fewer steps"},
+    "training.short_rounds": {True: "a member that would be late sends the steps it has taken"},
     "training.overlap": {True: "training goes on while a round is agreed"},
     "training.local": "each member keeps {} to itself",
     "training.cooldown": "with BatchNorm, the last round has {} times the learning rate",

@@ -514,7 +514,7 @@ def fields_after(
 ) -> LedgerFields:
     """Return the ledger's part of the agreed state after the decided round ``ended``."""
     assert ended.agreed is not None, "a decided round has a ledger summary"
-    steps = steps_of(GenesisConfig.from_run(run), ended) if run.training.is_adaptive else {}
+    steps = steps_of(GenesisConfig.from_run(run), ended) if run.training.has_unequal_steps else {}
     return ledger_fields(run, before, ended.number, ended.agreed, steps.items(), left_out)
 
 

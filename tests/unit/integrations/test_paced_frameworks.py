@@ -49,6 +49,42 @@ def test_a_framework_takes_the_steps_of_a_plain_loop(
     assert torch.allclose(other.weights(), reference.weights(), atol=1e-5)
 
 
+@pytest.mark.parametrize("script", [with_trainer, with_lightning])
+@pytest.mark.parametrize("private", [False, True])
+def test_a_framework_ends_a_short_round_like_a_plain_loop(script, private) -> None:
+    run = make_run(private=private, rounds=4)
+    run = replace(run, training=replace(run.training, short_rounds=True))
+
+    def member() -> FrameworkMember:
+        link = ScriptedNode(run, cut={0: 1, 2: 1})
+        return FrameworkMember(run, tiny_gpt2(dropout=0.0), options={"link": link})
+
+    reference, other = plain(member()), script(member())
+    assert other.options["link"].stopped_short == [(0, 1), (2, 1)]
+    assert other.rates == pytest.approx(reference.rates)
+    assert torch.allclose(other.weights(), reference.weights(), atol=1e-5)
+
+
+def test_a_per_epoch_scheduler_steps_once_in_a_short_round() -> None:
+    run = make_run(rounds=4)
+    run = replace(run, training=replace(run.training, short_rounds=True, inner_steps=4))
+    rates = {}
+
+    class PerEpoch(Module):
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), lr=1.0)
+            return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
+
+        def on_train_batch_start(self, *_):
+            rates[self.current_epoch] = self.trainer.optimizers[0].param_groups[0]["lr"]
+
+    link = ScriptedNode(run, cut={0: 3, 2: 1})
+    member = FrameworkMember(run, tiny_gpt2(dropout=0.0), options={"link": link})
+    lightning_trainer(member).fit(PerEpoch(member))
+    assert len(link.stopped_short) == 2
+    assert rates == {0: 1.0, 1: 0.5, 2: 0.25, 3: 0.125}
+
+
 @pytest.mark.parametrize("framework", ["transformers", "lightning"])
 def test_with_overlap_the_agreed_model_is_loaded_only_for_a_reader(framework, monkeypatch):
     run = make_run(rounds=4)

@@ -129,7 +129,8 @@ class Pacer(FeatureRole):
             if self._settings.overlap and now < due:
                 self._held, attempt.is_stopped = (due, event), True
                 return []
-            attempt.result = (attempt.steps, now - attempt.start - attempt.excused, event.seconds)
+            seconds = now - attempt.start - attempt.excused
+            attempt.result = (event.steps or attempt.steps, seconds, event.seconds)
         return self._contributor.on_trained(event, state, now)
 
     def _on_abstained(self, event: io.Abstained, state: LedgerState, now: float) -> list[Effect]:

@@ -54,6 +54,7 @@ class RoundStart:
         batches: If set, the numbers of batches that a trainer extension holds, which replace the
             samples.
         has_counted: The ledger has accepted an earlier update of this member.
+        byte_limit: Unless 0, the size into which the update should fit.
     """
 
     round: int
@@ -67,6 +68,7 @@ class RoundStart:
     ahead: RoundPlan | None = None
     batches: tuple[int, ...] | None = None
     has_counted: bool = False
+    byte_limit: int = 0
 
 
 @dataclass(frozen=True, eq=False)
@@ -121,7 +123,7 @@ class Signals(NamedTuple):
 
     Attributes:
         has_outcome: ``outcome`` would return at once.
-        last_cut_round: The last round that this member should give up.
+        last_cut_round: The last round that this member should end early.
         last_closed_round: With overlap, the last submitted round that waits for no further
             commitment. None if the link cannot tell.
     """
@@ -157,7 +159,12 @@ class NodeLink:
         raise NotImplementedError
 
     def submit(
-        self, round: int, payload: bytes | memoryview, trace_root: bytes, seconds: float = 0.0
+        self,
+        round: int,
+        payload: bytes | memoryview,
+        trace_root: bytes,
+        seconds: float = 0.0,
+        steps: int = 0,
     ) -> None:
         """Submit this member's update.
 
@@ -166,6 +173,7 @@ class NodeLink:
             payload: The encoded update. A memoryview is valid until ``outcome`` returns.
             trace_root: The 32-byte root of the round's transcript, or zeros without audits.
             seconds: How long the inner steps took.
+            steps: How many they were, if ``signals`` has ended the round early. Otherwise 0.
         """
 
     def abstain(self, round: int, reason: str) -> None:
@@ -179,7 +187,7 @@ class NodeLink:
         raise NotImplementedError
 
     def signals(self) -> Signals:
-        """Return what has arrived, for ``overlap`` and ``adaptive_steps``."""
+        """Return what has arrived, in a run whose rounds may overlap or end early."""
         return Signals()
 
     def poll(self, timeout: float = 0.0) -> RunOver | None:

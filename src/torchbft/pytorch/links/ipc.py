@@ -95,15 +95,30 @@ class ProcessLink(NodeLink):
             if positions is not None:
                 positions, later = positions[: -then.samples], positions[-then.samples :]
             ahead = RoundPlan(later, then.steps, then.offset, then.seed)
-        rest = (opened.seed, opened.last_accepted, opened.steps, opened.offset, ahead)
         return RoundStart(
-            opened.round, positions, self._state, peers, *rest, opened.batches, opened.has_counted
+            opened.round,
+            positions,
+            self._state,
+            peers,
+            opened.seed,
+            opened.last_accepted,
+            opened.steps,
+            opened.offset,
+            ahead,
+            opened.batches,
+            opened.has_counted,
+            opened.byte_limit,
         )
 
     def submit(
-        self, round: int, payload: bytes | memoryview, trace_root: bytes, seconds: float = 0.0
+        self,
+        round: int,
+        payload: bytes | memoryview,
+        trace_root: bytes,
+        seconds: float = 0.0,
+        steps: int = 0,
     ) -> None:
-        self._send(ipc.SubmitUpdate(round, trace_root, seconds), payload)
+        self._send(ipc.SubmitUpdate(round, trace_root, seconds, steps), payload)
 
     def outcome(self, round: int) -> RoundOutcome | RunOver:
         delivery = self._receive()

@@ -22,7 +22,7 @@ from torchbft.runfile.runnable import stake_seat_hint
 RELAY_POLL_SECONDS = 5.0
 
 _LATE = (
-    "it arrived too late. That is normal after a restart; otherwise this member is slower than the"
+    "it arrived too late. That is normal after a restart; otherwise this member is too slow for the"
     " others. Use faster hardware, do less in on_round, or agree on a larger timing.factor in"
     " the run file. A newcomer on probation gets only a short grace, which timing.open_floor"
     " lengthens"
@@ -43,9 +43,9 @@ _REASONS = {
     **dict.fromkeys(("two-commitments", "two-openings", "two-attestations"), _TWICE),
     **dict.fromkeys(("bad-opening", "payload", "malformed"), _INVALID),
     "oversized": (
-        "it is much larger than the other members' updates. Train the same layers as they do, since"
-        " those that few members train do not change anyway. If the layers are the same, compare"
-        " the sizes in torchbft report, and allow their ratio with torchbft continue --set"
+        "it is much larger than the other members' updates. With the default codec, its next ones"
+        " are cut to fit. If this recurs, train the same layers as the others, or compare the sizes"
+        " in torchbft report, and allow their ratio with torchbft continue --set"
         " timing.size_factor=RATIO"
     ),
     "convicted": "this member was convicted, and has no role in later rounds",
@@ -147,6 +147,13 @@ class Notices:
                 "this member is behind, so it gives up a round that has closed. After a restart,"
                 " the others wait for it again within two rounds"
             )
+
+    def stopped_short(self) -> None:
+        """Report that this member has had no time for all steps of a round."""
+        self.once(
+            "this member is behind the others, so it sends the steps that it has taken when they"
+            " would go on without it. torchbft report shows how many those are"
+        )
 
     def unchanged(self) -> None:
         """Warn that this member's update contains no parameter."""

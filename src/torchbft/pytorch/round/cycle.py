@@ -77,6 +77,8 @@ class RoundCycle:
         self._overlap = Overlap(node, work, run.training.rounds)
         self._holds_link = False
         self._steps_began = 0.0
+        self._short_steps = 0
+        """The steps of the open round, if it ends early for lack of time."""
 
         self.node = node
         self.script = script
@@ -171,6 +173,7 @@ class RoundCycle:
         training = self._run.training
         self.position.round_batches = (start.steps or training.inner_steps) * training.accumulate
         self.position.losses.clear()
+        self._short_steps = 0
         self.script.steps.begin_round()
         if self.script.secrets is not None:
             self.script.secrets.renew(self._rank)
@@ -178,6 +181,27 @@ class RoundCycle:
         self._steps_began = time.perf_counter()
 
     # While a round is open
+
+    def ends_round(self, batches: int) -> bool:
+        """Return whether so many batches in progress are the round's last. Collective.
+
+        They are if the others would not wait for another step, so call this before ``advance``.
+        """
+        position = self.position
+        training = self._run.training
+        done = self._work.batches + batches
+        steps, accumulated = divmod(done, training.accumulate)
+        if done >= position.round_batches:
+            return True
+        if accumulated or not training.has_short_rounds or self.phase is not TrainerPhase.TRAINING:
+            return False
+        if self.node.signals().last_cut_round < position.ledger_round:
+            return False
+        self._notices.stopped_short()
+        self._short_steps = steps
+        position.round_batches = done
+        self.interruptions += 1
+        return True
 
     def advance(self, batches: int) -> None:
         """Count trained batches. Exchange after a round's last one, and detect a finished run."""
@@ -204,7 +228,7 @@ class RoundCycle:
         is_cut = signals.last_cut_round >= self.position.ledger_round
         if self.phase is TrainerPhase.AHEAD and signals.has_outcome:
             self._merge()
-        elif self.phase is TrainerPhase.TRAINING and is_cut:
+        elif self.phase is TrainerPhase.TRAINING and is_cut and not training.has_short_rounds:
             self._give_up()
 
     def _await_slower_members(self) -> Signals:
@@ -287,7 +311,7 @@ class RoundCycle:
         if made.fault:
             self.node.link.abstain(number, made.fault)
         else:
-            self.node.link.submit(number, made.payload, made.trace_root, seconds)
+            self.node.link.submit(number, made.payload, made.trace_root, seconds, submitted.steps)
         self._work.end_steps()
         return submitted
 
@@ -312,7 +336,9 @@ class RoundCycle:
     def _close(self, seconds: float, *, abstained: bool) -> SubmittedRound:
         assert self.start is not None, "a round is open"
         losses = list(self.position.losses)
-        submitted = SubmittedRound(self.start, self.position.round, seconds, losses, abstained)
+        submitted = SubmittedRound(
+            self.start, self.position.round, seconds, losses, abstained, self._short_steps
+        )
         self._enter(TrainerEvent.SUBMIT)
         return submitted
 

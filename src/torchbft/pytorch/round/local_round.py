@@ -188,6 +188,7 @@ class LocalRound:
         self.weights = ModelWeights(self.sync, self.kept.copies, self.sent, Origin(start))
         self.batches = 0
         self._round = 0
+        self._byte_limit = 0
 
     @property
     def _state(self) -> AgreedState:
@@ -239,6 +240,7 @@ class LocalRound:
         # The weights depend on the residual, so first settle a round that a restart has missed.
         self.feedback.catch_up(start.round, start.last_accepted)
         self._round = start.round
+        self._byte_limit = start.byte_limit
         is_shifted = self._gradients is None and self.writer.is_residual_progress
         shifts = self.feedback.shifts(start.state.layout) if is_shifted else {}
         self._observe(start.state)
@@ -272,7 +274,7 @@ class LocalRound:
 
     def end_steps(self) -> None:
         """End a round's steps. With fewer than the run's, the schedulers skip the rest."""
-        if self._training.is_adaptive:
+        if self._training.has_unequal_steps:
             self._inner.complete(self.batches // self._training.accumulate)
 
     @standard_tensor_defaults()
@@ -372,7 +374,7 @@ class LocalRound:
         else:
             changes = self._gradients.take(layout, self._ranks)
         turn = self._state.inner_step // self._training.inner_steps
-        return UpdateDraft(self._round, turn, layout, live, changes)
+        return UpdateDraft(self._round, turn, layout, live, changes, self._byte_limit)
 
     def _trace_root(self) -> bytes:
         return NO_TRACE

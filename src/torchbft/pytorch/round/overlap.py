@@ -29,6 +29,7 @@ class SubmittedRound:
         round: Its number as users count it.
         seconds: How long its steps took.
         losses: The training loss of each batch.
+        steps: How many steps it had, if it ended early for lack of time. Otherwise 0.
     """
 
     start: RoundStart
@@ -36,6 +37,7 @@ class SubmittedRound:
     seconds: float
     losses: list[Tensor | float]
     abstained: bool
+    steps: int = 0
 
 
 class Overlap:

@@ -61,8 +61,10 @@ class RoundReports:
         metrics = {"accepted": float(has_counted), "train_seconds": submitted.seconds}
         if outcome.members:
             metrics["accepted_members"] = len(outcome.members) - len(outcome.dropped)
-        if self._run.training.is_adaptive:
-            metrics["inner_steps"] = submitted.start.steps or self._run.training.inner_steps
+        training = self._run.training
+        if training.has_unequal_steps:
+            assigned = submitted.start.steps or training.inner_steps
+            metrics["inner_steps"] = submitted.steps or assigned
         self._report_round(metrics)
 
     def after_run(self, over: RunOver) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.primitives import formats
@@ -196,6 +196,15 @@ def _are_linked(members: Mapping[str, Member], count: int, one: PeerId, other: P
     return first is None or second is None or are_neighbours(first, second, count)
 
 
+class _Training(NamedTuple):
+    """A round that a simulated trainer has begun."""
+
+    start: rounds.StartTraining
+    began: float
+    step_seconds: float
+    steps: int
+
+
 class FeaturePart:
     """A feature's part in the simulator: its side jobs, their faults, and its invariants.
 
@@ -317,8 +326,7 @@ class RoundHarness(ClusterObserver):
         """How many times longer than the others a trainer takes per step."""
         self.payload_bytes: dict[PeerId, int] = {}
         """The size of a member's payloads, if it is not the trainer's. The codec allows it."""
-        self._training: dict[PeerId, tuple[Round, float, float]] = {}
-        """For each trainer at work: its round, when it began, and its seconds per step."""
+        self._training: dict[PeerId, _Training] = {}
         self._head_starts: dict[PeerId, tuple[int, float]] = {}
         """The round that each trainer could begin with overlap, and when."""
         self._stoppers = set(self.byzantine)
@@ -597,37 +605,47 @@ class RoundHarness(ClusterObserver):
         seconds = self.trainer.seconds + self.random.random() * self.trainer.spread
         training = self.run.training
         step = seconds * self.slowness.get(peer, 1.0) / training.inner_steps
+        steps = sample_count(effect.assignment) // (training.accumulate * training.batch_size)
         if training.is_adaptive or peer in self.slowness:
-            samples = training.accumulate * training.batch_size
-            seconds = step * (sample_count(effect.assignment) // samples)
+            seconds = step * steps
         now = self.cluster.clock.now
         number, since = self._head_starts.get(peer, (None, now))
         began = since if training.overlap and number == effect.round else now
-        self._training[peer] = (effect.round, began, step)
-        done = partial(self._trained, peer, effect.round, effect.from_root, seconds)
+        self._training[peer] = _Training(effect, began, step, steps)
+        done = partial(self._trained, peer, effect, seconds)
         if self.abstention_rate and self.random.random() < self.abstention_rate:
             done = partial(self.cluster.feed, peer, rounds.Abstained(effect.round, "simulated"))
         left = max(began + seconds - now, 0.0)
         self.cluster.call_later(peer, left + self.pauses.get(effect.round, 0.0), done)
 
     def _stop_training(self, peer: PeerId, number: Round) -> None:
-        """Abstain after the step in progress. The machine then ignores the finished update."""
-        current, began, step = self._training.get(peer, (None, 0.0, 0.0))
-        if current == number:
-            elapsed = self.cluster.clock.now - began
-            steps = int(elapsed / step) + 1
-            gave_up = rounds.Abstained(number, "too slow", steps)
-            self.cluster.feed(peer, gave_up, steps * step - elapsed)
+        """End a round after the step in progress. The machine then ignores the finished update."""
+        training = self._training.get(peer)
+        if training is None or training.start.round != number:
+            return
+        elapsed = self.cluster.clock.now - training.began
+        steps = int(elapsed / training.step_seconds) + 1
+        seconds = steps * training.step_seconds
+        if not self.run.training.has_short_rounds:
+            self.cluster.feed(peer, rounds.Abstained(number, "too slow", steps), seconds - elapsed)
+        elif steps < training.steps:
+            done = partial(self._trained, peer, training.start, seconds, steps)
+            self.cluster.call_later(peer, seconds - elapsed, done)
 
-    def _trained(self, peer: PeerId, number: Round, from_root: bytes, seconds: float = 0.0) -> None:
+    def _trained(
+        self, peer: PeerId, start: rounds.StartTraining, seconds: float, steps: int = 0
+    ) -> None:
         """Store a payload. Its root depends on the life, as retraining may give other bytes."""
         life = self.cluster.nodes[peer].life
-        root = sha256("sim/payload", encode((peer, number, from_root, life)))
+        root = sha256("sim/payload", encode((peer, start.round, start.from_root, life)))
         length = self.payload_bytes.get(peer, self.trainer.payload_bytes)
+        if start.byte_limit and peer in self.honest:
+            length = min(length, start.byte_limit)
         self.plane.put(peer, root, length)
         if peer in self._malformed:
             self._unreadable.add(root)
-        self.cluster.feed(peer, rounds.Trained(number, length, root, self.trace_root, seconds))
+        trained = rounds.Trained(start.round, length, root, self.trace_root, seconds, steps)
+        self.cluster.feed(peer, trained)
 
     def _fetch(self, peer: PeerId, effect: rounds.FetchPayload) -> None:
         root, number = effect.payload_root, effect.round

@@ -128,7 +128,9 @@ class Job:
     def run(self) -> RunSpec:
         """The run file."""
         run = simulated_run(peer_names(self.members), rounds=self.rounds, version=LATEST_VERSION)
-        training = replace(run.training, overlap=self.overlap, adaptive_steps=self.adaptive)
+        training = replace(
+            run.training, overlap=self.overlap, adaptive_steps=self.adaptive, short_rounds=True
+        )
         timing = new_timing(is_adaptive=self.adaptive)
         run = replace(run, screening=Screening(trial_share=0.0), training=training, timing=timing)
         if not self.guests:

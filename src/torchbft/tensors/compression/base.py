@@ -32,6 +32,8 @@ class SectionStream(NamedTuple):
         wants_sent: False if the codec needs no error feedback, and must not call ``on_sent``.
         read_blocks: Returns ``compact.quantise`` of a span of a named tensor, if the caller can
             compute that nearer to the values.
+        byte_limit: Unless 0, ``compact`` leaves out what would make the payload larger. It then
+            reports all other values as sent without rounding, so that only those remain.
     """
 
     read: Callable[[slice], Tensor]
@@ -39,6 +41,7 @@ class SectionStream(NamedTuple):
     write: Callable[[int, bytes | memoryview], object]
     wants_sent: bool = True
     read_blocks: Callable[[str, slice], tuple[Array, Array]] | None = None
+    byte_limit: int = 0
 
 
 class BaseCodec(ABC):

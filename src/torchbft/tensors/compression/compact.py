@@ -5,7 +5,8 @@ spans two tensors, whose learning rates may differ. So the rounding is fine enou
 feedback, which would cost a copy of the model in memory and on disk.
 
 The parameter section has one scale byte for each block, and then the codes of the blocks whose
-scale is not 0. The others are zero. A tensor's last block is padded with zeros.
+scale is not 0. The others are zero. A tensor's last block is padded with zeros. So a sender can
+also leave blocks out to meet a limit on its payload's size.
 
 Shape suffixes: D parameter values, B values of a span, K blocks, S blocks that are sent, W values
 of a block, R rows of one tensor.
@@ -14,8 +15,10 @@ of a block, R rows of one tensor.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import accumulate, pairwise
 
 import numpy as np
@@ -26,6 +29,7 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.tensors.compression import wire
 from torchbft.tensors.compression.base import BaseCodec, SectionStream
 from torchbft.tensors.compression.quantiser import Codes, Int8Blocks
+from torchbft.tensors.compression.quotas import BlockQuotas
 from torchbft.tensors.compression.reader import PayloadReader, Source
 from torchbft.tensors.compression.residual import PendingResidual, Residual
 from torchbft.tensors.compression.section import BLOCK_VALUES
@@ -90,11 +94,15 @@ class CompactCodec(BaseCodec):
         """See ``BaseCodec.stream_section``. It writes the whole section in any case."""
         end = _first_blocks(layout)[-1]
         scales = bytearray()
-        for span, scales_K, codes_SW in _encoded_spans(stream, layout):
+        quotas = _quotas(stream, layout, turn)
+        for name, span, scales_K, codes_KW in _encoded_spans(stream, layout):
+            if quotas is not None:
+                _withhold_(stream, span, scales_K, partial(quotas.take, name))
+            codes_SW = codes_KW[scales_K != 0]
             scales += scales_K.tobytes()
             stream.write(end, codes_SW.reshape(-1).view(np.uint8).data)
             end += codes_SW.size
-            if stream.wants_sent:
+            if stream.wants_sent and quotas is None:
                 stream.on_sent(span, _values(scales_K, codes_SW)[: span.stop - span.start])
         stream.write(0, memoryview(scales))
         return None if _INT8.NON_FINITE in scales else end
@@ -121,10 +129,33 @@ def _unpadded_runs(layout: StateLayout) -> tuple[list[int], list[int]]:
     return [ends[i] for i in kept], [blocks[i] for i in kept]
 
 
+def _quotas(stream: SectionStream, layout: StateLayout, turn: int) -> BlockQuotas | None:
+    """Return what fits within the stream's limit, if it has one. That takes a pass of its own."""
+    if not stream.byte_limit:
+        return None
+    counts = Counter[str]()
+    for name, _, scales_K, _ in _encoded_spans(stream, layout):
+        counts[name] += int(np.count_nonzero(scales_K))
+    room = (stream.byte_limit - wire.frame_bytes(layout) - _first_blocks(layout)[-1]) // WIDTH
+    # If not even one block of each tensor fits, an update that may be rejected is the better one.
+    return BlockQuotas(counts, room if room >= len(counts) else counts.total(), turn)
+
+
+def _withhold_(
+    stream: SectionStream, span: slice, scales_K: Array, take: Callable[[int], Array]
+) -> None:
+    """Clear the scales of a span's blocks that do not fit, and report the rest as sent."""
+    is_withheld_K = scales_K != 0
+    is_withheld_K[scales_K != 0] = ~take(int(np.count_nonzero(scales_K)))
+    scales_K[is_withheld_K & (scales_K != _INT8.NON_FINITE)] = 0
+    is_sent_B = torch.from_numpy(~is_withheld_K).repeat_interleave(WIDTH)[: span.stop - span.start]
+    stream.on_sent(span, stream.read(span) * is_sent_B)
+
+
 def _encoded_spans(
     stream: SectionStream, layout: StateLayout
-) -> Iterator[tuple[slice, Array, Array]]:
-    """Yield spans of the flat parameters, each with its scales and the codes that are sent."""
+) -> Iterator[tuple[str, slice, Array, Array]]:
+    """Yield spans of the flat parameters, each with its tensor's name, its scales and its codes."""
     idle = idle_rows(layout)
     for spec, place in layout.group("parameter"):
         used_before_R = np.cumsum(np.append(False, ~idle[layout.rows[spec.name]]))
@@ -140,7 +171,7 @@ def _encoded_spans(
                 largest = largest_K[-1]
                 is_idle_K = _idle_blocks(used_before_R, spec.size // spec.rows, own)
                 scales_K[is_idle_K & (largest_K - scales_K >= NEGLIGIBLE_BITS)] = 0
-            yield span, scales_K, codes_KW[scales_K != 0]
+            yield spec.name, span, scales_K, codes_KW
 
 
 def _first_used_scale(stream: SectionStream, place: slice, idle_R: Array) -> int:

@@ -252,3 +252,26 @@ def test_muon_is_announced_and_warned_of_a_delayed_momentum(
     torchbft.join(run, model, optimizer, link=node).leave()
     assert announced == ["muon"] * (name != "Plain")
     assert ("overshoots" in caplog.text) == is_warned
+
+
+@STYLES
+def test_a_short_round_sends_its_steps_and_the_schedule_skips_the_rest(model, points, style):
+    before = weights(model)
+    run = make_run(short_rounds=True)
+    loop = style(Loop(run, model, cut={0: 2, 2: 1}), points)
+    assert (loop.node.stopped_short, loop.node.gave_up) == ([(0, 2), (2, 1)], [])
+    assert loop.positions == [0, 1, 4, 5, 6, 7, 8]
+    assert loop.reported == [(0, 2), (1, 6), (2, 7)]
+    assert not torch.equal(weights(model), before)
+
+
+def test_a_short_round_ends_only_after_a_whole_step(model, points):
+    optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
+    run = make_run(short_rounds=True, accumulate=3, rounds=1)
+    node = ScriptedNode(run, cut={0: 1})
+    swarm = torchbft.join(run, model, optimizer, link=node)
+    for count, (x, y) in enumerate(swarm.batches(points), 1):
+        functional.cross_entropy(model(x), y).backward()
+        if count % 3 == 0:
+            optimizer.step()
+    assert (count, node.stopped_short) == (3, [(0, 1)])

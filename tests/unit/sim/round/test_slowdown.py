@@ -82,7 +82,8 @@ def decisions(stalling):
     ("sizes", "settings", "reason"),
     [
         ((2.0,), {}, ""),
-        ((5.0,), {}, "oversized"),
+        ((5.0,), {}, ""),
+        ((5.0,), {"version": 7}, "oversized"),
         ((5.0, 5.0), {}, ""),
         ((5.0,), {"size_factor": 5.0}, ""),
         ((5.0,), {"version": 6}, ""),
@@ -97,7 +98,9 @@ def test_when_a_larger_honest_update_counts(sizes, settings, reason, monkeypatch
     version = settings.pop("version", LATEST_VERSION)
     run = Job(**settings).run
     timing = msgspec.structs.replace(run.timing, size_factor=factor)
-    monkeypatch.setattr(Job, "run", msgspec.structs.replace(run, timing=timing, version=version))
+    training = msgspec.structs.replace(run.training, short_rounds=msgspec.UNSET)
+    run = msgspec.structs.replace(run, timing=timing, training=training, version=version)
+    monkeypatch.setattr(Job, "run", run)
     stalling = Stalling(Job(sizes=sizes, **settings))
     stalling.harness.start()
     assert stalling.harness.cluster.run(600.0, lambda: len(decisions(stalling)) == 3)

@@ -114,7 +114,7 @@ class Reveal(Statement, frozen=True, tag="open"):
         salt: Makes the commitment hiding.
         payload_length: The size of the encoded update in bytes.
         payload_root: The digest by which the payload is fetched.
-        trace_root: The Merkle root of the training transcript.
+        trace_root: The Merkle root of the training transcript. With short rounds, the steps taken.
         share_commit: Binds a new beacon secret and a new audit secret.
         beacon_secret: The beacon secret that the previous round's reveal bound.
         audit_hash: The hash of the audit secret that the previous round's reveal bound.

@@ -11,6 +11,7 @@ from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, Round
 from torchbft.protocols.round.roles import interface as io
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.relays import push_targets
+from torchbft.protocols.round.roles.sizes import own_limit
 
 LATE_START_SECONDS = 2.0
 """A peer that catches up later than this in a round starts to train with the next one."""
@@ -54,7 +55,8 @@ class Contributor:
             return None
         self._trained = current.number
         assignment = dict(current.assignments).get(ctx.me, ())
-        return io.StartTraining(Round(current.number), assignment, root)
+        limit = own_limit(state, ctx.me, ctx.timing)
+        return io.StartTraining(Round(current.number), assignment, root, byte_limit=limit)
 
     def sit_out(self, state: LedgerState, root: bytes | None, now: float) -> list[Effect]:
         """Keep the others from waiting for a peer that is catching up, or has only just done so.

@@ -12,7 +12,12 @@ from torchbft.protocols.round.ledger.outcomes import payload_holders
 from torchbft.protocols.round.ledger.state import LedgerState, PayloadRef, RoundState
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.contributor import Contributor
-from torchbft.protocols.round.roles.interface import FetchPayload, StartTraining, StateAdvanced
+from torchbft.protocols.round.roles.interface import (
+    FetchPayload,
+    StartTraining,
+    StateAdvanced,
+    Trained,
+)
 from torchbft.protocols.round.roles.wait import Wait
 
 
@@ -54,6 +59,10 @@ class FeatureRole:
     def on_training(self, state: LedgerState, start: StartTraining) -> StartTraining:
         """Return the assignment with which this peer begins to train. ``step`` runs next."""
         return start
+
+    def on_trained(self, event: Trained, now: float) -> Trained:
+        """Return the trainer's result as this peer commits to it."""
+        return event
 
     def _missing(self, decided: RoundState, updates: Iterable[PayloadRef]) -> list[PayloadRef]:
         """Return the updates whose payload this peer does not hold."""

@@ -44,6 +44,8 @@ class Trained:
     trace_root: bytes
     seconds: float = 0.0
     """How long its steps took."""
+    steps: int = 0
+    """After ``StopTraining``, the steps that it took, if those were fewer than it was assigned."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,11 +197,16 @@ class StartTraining:
     """If set, the numbers of batches that the trainer holds, which replace the samples."""
     keeps_carry: bool = True
     """If not, the trainer begins as if none of its updates had ever been accepted."""
+    byte_limit: int = 0
+    """Unless 0, a payload should be no larger, since only then it is sure to count."""
 
 
 @dataclass(frozen=True, slots=True)
 class StopTraining:
-    """This peer is too late for a round. Answer ``Abstained``, unless it has just finished."""
+    """This peer has no more time for a round, unless it has just finished.
+
+    Answer ``Trained`` after the step in progress if the run has short rounds, else ``Abstained``.
+    """
 
     round: Round
 

@@ -129,6 +129,9 @@ class RoundMachine:
         if isinstance(event, io.TransferProgressed):  # it can only postpone a deadline
             self._ctx.arrivals.record_progress(event.root, now)
             return []
+        if isinstance(event, io.Trained):
+            for role in self._features:
+                event = role.on_trained(event, now)
         return [*self._on_input(event, now), *self._run_roles(now)]
 
     def deadline(self) -> float | None:
@@ -144,8 +147,7 @@ class RoundMachine:
         state = ctx.application.state
         for wait in (self._voter.open_wait(state), *(x.open_wait(state) for x in self._features)):
             if wait is not None and (wait.round, wait.phase) == (number, phase):
-                is_juror = wait.ready_at < math.inf and name in wait.jury.members
-                return ctx.waits.deadline_of(wait, name) if is_juror else ctx.waits.deadline(wait)
+                return ctx.waits.deadline_for(wait, name)
         is_ahead = (number, RoundPhase.COMMIT) == (state.current.number, state.phase)
         return math.inf if is_ahead and phase == "commit" else -math.inf
 

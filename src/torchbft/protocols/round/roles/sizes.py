@@ -1,7 +1,9 @@
 """How large a payload may be, so that no single member decides how much the others download.
 
 The limit follows from the revealed sizes, so all honest validators have the same. None of them
-fetches, awaits or attests a larger payload. See ``docs/protocol/waits.md``, "Sizes".
+fetches, awaits or attests a larger payload. It is at least what the sizes of the round before
+allow, so a member knows a size that will count before it commits.
+See ``docs/protocol/waits.md``, "Sizes".
 """
 
 from __future__ import annotations
@@ -24,16 +26,44 @@ def size_factor(timing: Timing) -> float:
     return timing.size_factor or SIZE_FACTOR
 
 
-def size_limit(state: LedgerState, known: RoundState, timing: Timing) -> float:
-    """Return the bytes up to which a round's revealed payloads count.
+def size_limit(state: LedgerState, timing: Timing) -> float:
+    """Return the bytes up to which the current round's revealed payloads count.
 
     It admits the ``m_min`` smallest in any case, without which the round would be void.
     """
     if not state.genesis.format.limits_sizes:
         return math.inf
-    jury = jury_of(state, known)
-    needed = _sizes(known, jury)[: known.m_min]
-    return max(size_factor(timing) * _usual_size(known, jury), SMALL_BYTES, *needed)
+    current = state.current
+    needed = _sizes(current, jury_of(state, current))[: current.m_min]
+    return max(_allowed(state, current, timing), _announced(state, timing), *needed)
+
+
+def own_limit(state: LedgerState, name: str, timing: Timing) -> int:
+    """Return the bytes into which a member should fit its next payload, or 0 if it need not.
+
+    Only a member whose last payload stood out gets a limit, so that all members' payloads can grow
+    together, as when they unfreeze a layer. Attackers cannot hide that one stands out, since it is
+    compared with the (2f + 1)-th largest.
+    """
+    before = state.previous
+    if before is None or not (limit := _announced(state, timing)):
+        return 0
+    jury = jury_of(state, before)
+    modest = min(_sizes(before, jury)[-2 * jury.f - 1 :])
+    own = next((item.payload_length for item in before.revealed if item.author == name), 0)
+    return limit if 2 * own > (1 + size_factor(timing)) * modest else 0
+
+
+def _announced(state: LedgerState, timing: Timing) -> int:
+    """Return the size that the round before guarantees in the current one, or 0 if none."""
+    before = state.previous
+    if not (state.genesis.format.announces_size_limit and before and before.revealed):
+        return 0
+    return int(_allowed(state, before, timing))
+
+
+def _allowed(state: LedgerState, known: RoundState, timing: Timing) -> float:
+    return max(size_factor(timing) * _usual_size(known, jury_of(state, known)), SMALL_BYTES)
 
 
 def second_hand_copies(decided: RoundState, jury: Jury, timing: Timing) -> float:

@@ -137,6 +137,11 @@ class Waits:
         least = max(LEAST_GRACE, self._timing.open_floor)
         return max(min(last + GRACE_SHARE * training, common), last + least)
 
+    def deadline_for(self, wait: Wait, name: str) -> float:
+        """Return until when any one member is awaited, as things stand."""
+        is_juror = wait.ready_at < math.inf and name in wait.jury.members
+        return self.deadline_of(wait, name) if is_juror else self.deadline(wait)
+
     def deadline_of(self, wait: Wait, name: str) -> float:
         """Return until when a member of the jury is awaited, once the round could go on."""
         savings = self._accounts[name].savings if name in self.connected else 0.0

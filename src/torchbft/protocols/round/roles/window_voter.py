@@ -29,11 +29,14 @@ class WindowVoter:
 
     def __init__(self, ctx: RoundContext) -> None:
         self._ctx = ctx
+        self._size_limit: tuple[int, float] = (-1, math.inf)
+        """A round and its limit, which rests on a round that the ledger drops at its end."""
 
     def _within_limit(self, state: LedgerState, known: RoundState) -> list[PayloadRef]:
         """Return the revealed payloads that may count."""
-        limit = size_limit(state, known, self._ctx.timing)
-        return [item for item in known.revealed if item.payload_length <= limit]
+        if known.number == state.current.number:
+            self._size_limit = known.number, size_limit(state, self._ctx.timing)
+        return [item for item in known.revealed if item.payload_length <= self._size_limit[1]]
 
     def announce_ready(self, state: LedgerState, *, has_model: bool) -> list[Effect]:
         """Sign ``Ready``. A contributor waits for its model, or the run would start without it."""

@@ -82,6 +82,7 @@ class UpdateEncoder:
         encoded: Mapping[str, Sequence[EncodedSpan | None]] | None = None,
         *,
         keeps_unsent: bool = True,
+        byte_limit: int = 0,
     ) -> EncodedUpdate:
         """Encode an update. A large payload is valid until the next call.
 
@@ -93,6 +94,7 @@ class UpdateEncoder:
             turn: The number of earlier rounds that counted.
             encoded: See ``encode_mask_``.
             keeps_unsent: False if flat ``totals`` are of no further use.
+            byte_limit: See ``SectionStream``. It needs flat ``totals``.
         """
         ranks = self._ranks
         section = None
@@ -106,7 +108,9 @@ class UpdateEncoder:
                 return _without_payload(NON_FINITE_PARAMETERS)
         shards = self._shards(layout, live, totals)
         wants_sent = keeps_unsent and not callable(totals)
-        write = partial(self._payload, layout, section, turn, wants_sent=wants_sent)
+        write = partial(
+            self._payload, layout, section, turn, wants_sent=wants_sent, byte_limit=byte_limit
+        )
         written = assemble(ranks, shards, write)
         if written is None:
             written = _without_payload("")
@@ -156,6 +160,7 @@ class UpdateEncoder:
         tensors: dict[str, WholeTensor],
         *,
         wants_sent: bool,
+        byte_limit: int,
     ) -> EncodedUpdate:
         """On rank 0: write the payload. ``section`` has the parameters, if they are encoded."""
         buffers = {kind: _whole(layout, kind, tensors) for kind in _BUFFER_KINDS}
@@ -168,7 +173,9 @@ class UpdateEncoder:
 
             if section is None:
                 blocks = partial(read_blocks, tensors)
-                stream = SectionStream(values.read, values.write, write_section, wants_sent, blocks)
+                stream = SectionStream(
+                    values.read, values.write, write_section, wants_sent, blocks, byte_limit
+                )
                 length = self._codec.stream_section(stream, layout, turn)
             else:
                 length = len(section)

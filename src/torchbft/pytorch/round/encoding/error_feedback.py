@@ -69,6 +69,7 @@ class _Submitted:
     Attributes:
         before: The previous residual, or None if it is only in the settled file.
         is_disposable: See the module docstring.
+        drops_unsent: If it is accepted, it leaves no residual.
         is_saved: The submitted file holds this round.
         is_loaded: The residual in memory includes this round. False after a restart.
         update: The update that a rejection adds to the residual.
@@ -79,6 +80,7 @@ class _Submitted:
     layout: StateLayout
     before: _ResidualBackup | None
     is_disposable: bool = False
+    drops_unsent: bool = False
     is_saved: bool = False
     is_loaded: bool = True
     update: _Boxes | None = None
@@ -96,7 +98,7 @@ class ErrorFeedback:
         folder: The member's directory on rank 0, or None to keep nothing.
         run_id: The run's id.
         keeps_rejected: Add a rejected update to the residual.
-        drops_unsent: An accepted update leaves no residual.
+        drops_unsent: An accepted update leaves no residual, unless it withholds some values.
         saves: The member saves its state in every round.
         is_audited: An audit may ask for the residual, so it is never disposable.
 
@@ -172,25 +174,32 @@ class ErrorFeedback:
             own.copy_(values[name])
 
     def add(
-        self, round: int, layout: StateLayout, changes: Changes, encode_: _Fused = lambda *_: False
+        self,
+        round: int,
+        layout: StateLayout,
+        changes: Changes,
+        encode_: _Fused = lambda *_: False,
+        *,
+        withholds: bool = False,
     ) -> dict[str, Tensor] | None:
         """Add an update to the decayed residual, and return the totals that are to be encoded.
 
         A tensor that the update omits loses its residual. Returns None if the totals are just the
-        update, and nothing of them will be kept. ``encode_`` may take a tensor over
-        that is not sharded.
+        update, and nothing of them will be kept. ``encode_`` may take a tensor over that is not
+        sharded. With ``withholds``, the payload may leave values out that a later one must send.
         """
         is_disposable = self._may_dispose and not (layout.followers or self.layout.followers)
         if is_disposable or not self._saves:
             self.store.clear()  # the saved residual is about to be outdated
             self._is_saved = False
-        submitted = _Submitted(round, layout, self._backup(), is_disposable)
+        drops_unsent = self.drops_unsent and not withholds
+        submitted = _Submitted(round, layout, self._backup(), is_disposable, drops_unsent)
         self._submitted = submitted
         if is_disposable:
             self.values = {}
             self.layout = layout
             submitted.before = self._backup()
-        if is_disposable or (self.drops_unsent and not self.values):
+        if is_disposable or (drops_unsent and not self.values):
             return None
         totals = self._zeros(layout, self._prepare_undo(submitted, changes))
         for name, total in totals.items():
@@ -226,11 +235,11 @@ class ErrorFeedback:
         """
         submitted = self._submitted
         assert submitted is not None, "add has been called"
-        if self.drops_unsent and not self.values:
+        if submitted.drops_unsent and not self.values:
             if self._keeps_rejected:
                 submitted.sent = sent
         elif self._saves and not submitted.is_disposable:
-            values = {} if self.drops_unsent else self.values
+            values = {} if submitted.drops_unsent else self.values
             submitted.is_saved = self._save(SUBMITTED_FILE, submitted.round, values)
 
     def undo(self) -> None:
@@ -270,7 +279,7 @@ class ErrorFeedback:
             self.undo()
             if self._keeps_rejected:
                 self._add_rejected(submitted)
-        elif self.drops_unsent:
+        elif submitted.drops_unsent:
             self.forget()
         else:
             self._accept(submitted)

@@ -14,6 +14,7 @@ from torchbft.pytorch.round.encoding.error_feedback import ErrorFeedback
 from torchbft.pytorch.round.encoding.one_pass import OnePassEncoder
 from torchbft.pytorch.round.model_sync import Changes
 from torchbft.tensors.compression import BaseCodec, Codec
+from torchbft.tensors.compression.compact import CompactCodec
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
@@ -29,6 +30,7 @@ class UpdateDraft:
         layout: The tensors to send.
         live: The model's tensors, by name.
         changes: Reads a block of a parameter's update.
+        byte_limit: Unless 0, the size into which its payload should fit.
     """
 
     round: int
@@ -36,6 +38,7 @@ class UpdateDraft:
     layout: StateLayout
     live: dict[str, Tensor]
     changes: Changes
+    byte_limit: int = 0
 
 
 @dataclass(frozen=True)
@@ -87,7 +90,10 @@ class PayloadWriter:
     def write(self, draft: UpdateDraft) -> WrittenPayload:
         """Encode the update plus the residual, a block at a time."""
         at_once = OnePassEncoder(self.codec, draft.layout, draft.changes, draft.turn)
-        totals = self.feedback.add(draft.round, draft.layout, draft.changes, at_once.encode_)
+        limit = self._binding_limit(draft)
+        totals = self.feedback.add(
+            draft.round, draft.layout, draft.changes, at_once.encode_, withholds=bool(limit)
+        )
         if totals is None:
             for spec, _ in draft.layout.group("parameter"):
                 if self.encoder.splits[spec.name].is_replicated:
@@ -98,12 +104,20 @@ class PayloadWriter:
             draft.changes if totals is None else totals,
             draft.turn,
             at_once.encoded,
-            keeps_unsent=not self.feedback.drops_unsent,
+            keeps_unsent=bool(limit) or not self.feedback.drops_unsent,
+            byte_limit=limit,
         )
         if fault:
             return WrittenPayload(fault=fault)
         payload = bytes(view) if len(view) < MIN_MAPPED_BYTES else view
         return WrittenPayload(payload, partial(self._read_values, view, draft.layout))
+
+    def _binding_limit(self, draft: UpdateDraft) -> int:
+        """Return the draft's limit if the codec may exceed it and can meet it, else 0."""
+        # With audits, ``compact`` keeps its rounding errors, and a replay must give the same bytes.
+        if not (isinstance(self.codec, CompactCodec) and self.feedback.drops_unsent):
+            return 0
+        return draft.byte_limit if draft.byte_limit < self.codec.payload_bytes(draft.layout) else 0
 
     def _read_values(self, payload: memoryview, layout: StateLayout) -> Tensor | None:
         if not self.is_first:

@@ -175,6 +175,8 @@ class InnerState:
         for scheduler, start, cadence in positions:
             if cadence > 1 and scheduler not in self._plateaus and 0 < steps < self._steps:
                 taken = step_count(scheduler) - start.count
+                if taken == 1 < steps:  # it steps once in a round, which round 0 has yet to show
+                    continue
                 with suppress(ValueError):  # a OneCycleLR has reached its end
                     _step(scheduler, round(taken * (self._steps - steps) / steps))
 
