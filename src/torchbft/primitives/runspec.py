@@ -259,8 +259,8 @@ class Timing(_Table, frozen=True):
     first_round: Seconds = 60.0
     """The least seconds to wait for a needed member in the first round or a stalled transfer."""
     factor: Annotated[float, msgspec.Meta(ge=1.0)] = 3.0
-    """The others wait for a member that is this many times as slow as they are. An attacker can slow
-    the run down as much. ``init`` writes 2, or 1.25 with adaptive steps.
+    """The others wait for a member that is this many times as slow as they are. An attacker can
+    slow the run down as much. ``init`` writes 2, or 1.25 with adaptive steps.
     """
     size_factor: Annotated[float, msgspec.Meta(ge=1.0, le=1e9)] | msgspec.UnsetType = msgspec.UNSET
     """An update still counts if it is this many times as large as the others, by default twice.
