@@ -493,6 +493,14 @@ class Format:
 
     # Version 8
 
+    has_averages = Flag(
+        8,
+        (
+            "[A moving average of the weights](docs/protocol/outer-step.md#moving-averages) is",
+            "each member's own",
+            "part of the agreed state",
+        ),
+    )
     announces_size_limit = Flag(
         8,
         (

@@ -24,6 +24,8 @@ In version 3, an update that omits a tensor but marks it as idle counts towards 
 Followers, the parameters that change without being trained, take no outer step: their changes are
 pooled like buffers. The vectors of spectral norm are fitted to the new weights.
 
+In version 8, the state's moving averages then follow the new model; see ``decays``.
+
 Payloads of ``mask`` and ``sparseloco`` must be passed as readers, from ``codec.read`` or
 ``codec.open``; see ``parameter_step``.
 
@@ -45,6 +47,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.shares import capped_weights
 from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.compression.reader import PayloadReader
+from torchbft.tensors.decays import agreed_decays
 from torchbft.tensors.exact import refuse_flushed_subnormals, spans, sum_in_order
 from torchbft.tensors.files.state_file import RULE, StateHeader
 from torchbft.tensors.files.tensor_file import evict_tensor
@@ -53,6 +56,7 @@ from torchbft.tensors.matrix.columns import Columns
 from torchbft.tensors.matrix.update_rows import buffer_rows
 from torchbft.tensors.outer import OuterOptimizer
 from torchbft.tensors.state import AgreedState
+from torchbft.tensors.step.averages import AverageStep
 from torchbft.tensors.step.exclusion import unread_authors
 from torchbft.tensors.step.outer_step import OuterStep
 from torchbft.tensors.step.parameter_step import RoundUpdates
@@ -187,6 +191,8 @@ def aggregate_round(
             tuple(peers[row] for row in info.refused_by_norm),
             {peers[row]: info.norms_N[row] for row in read.kept},
         ),
+        # Also the updates that screening leaves out count here, so that most are honest.
+        agreed_decays([update.layout.decays if update.layout else () for _, update in updates]),
     )
 
 
@@ -240,11 +246,12 @@ def step_stream(
     )
     counters = ledger.round, ledger.inner_step, ledger.pass_index, ledger.cursor
     digests = ledger.membership_digest, ledger.credit_digest
+    averages = AverageStep(state, aggregate.decays)
     return StateStream(
-        StateHeader(layout, counters, *digests, aggregate.statistics),
+        StateHeader(layout, counters, *digests, aggregate.statistics, averages.updates),
         {key: values_P.dtype for key, values_P in rule_state.items()},
         state.initial_values,
-        partial(parts.jobs, layout),
+        lambda jobs: averages.extend(parts.jobs(layout, jobs)),
     )
 
 

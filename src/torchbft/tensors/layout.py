@@ -16,7 +16,7 @@ values and may omit tensors from the flat groups by listing them as ``frozen``. 
 update uses ``frozen`` for the tensors that the update does not contain.
 
 A version 3 layout may leave out ``local`` tensors altogether. That of an update also names its
-``followers`` and its ``idle`` rows.
+``followers`` and its ``idle`` rows, and from version 8 on the ``decays`` of its author's averages.
 
 Shape suffixes: D parameter values, B float buffer values, I integer buffer values, V BatchNorm
 variances.
@@ -39,6 +39,7 @@ from torch.nn.parameter import is_lazy
 from torchbft.primitives import formats
 from torchbft.primitives.digests import blake3_digest
 from torchbft.primitives.errors import DecodeError, MisuseError
+from torchbft.tensors.decays import Decay
 from torchbft.tensors.dtensors import is_dtensor, reshard
 from torchbft.tensors.quantized import plain_parts
 from torchbft.tensors.workspace import lazy_zeros
@@ -154,6 +155,7 @@ class StateLayout:
         followers: In an update, the parameters that changed without being trained, such as a moving
             average of the weights.
         idle: In an update, the packed bits of ``idle_rows``. Empty if no row is idle.
+        decays: In an update, what its round has done to each moving average, in order of name.
     """
 
     tensors: tuple[TensorSpec, ...]
@@ -164,6 +166,7 @@ class StateLayout:
     local: tuple[str, ...] = ()
     followers: frozenset[str] = frozenset()
     idle: bytes = field(default=b"", repr=False)
+    decays: tuple[Decay, ...] = ()
 
     @staticmethod
     def from_module(

@@ -35,11 +35,13 @@ from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.files import state_file
 from torchbft.tensors.files.state_file import (
+    AVERAGED_TENSORS,
     FIXED_TENSORS,
     NO_DIGEST,
     START_FILE,
     RoundStatistics,
     StateHeader,
+    average_vector,
 )
 from torchbft.tensors.files.state_root import root_of_bytes, tensor_root, tensor_view
 from torchbft.tensors.files.tensor_file import TensorEntry, evict_tensor, stream
@@ -70,6 +72,29 @@ def values_digest(tensor: Tensor | Iterable[Tensor], dtype: torch.dtype) -> byte
 
 
 @dataclass(frozen=True, eq=False)
+class AgreedAverage:
+    """A moving average of a state's stored tensors. That of any other tensor is its agreed value.
+
+    Attributes:
+        updates: How often the members' scripts have updated it.
+        parameters_D: The average of the parameters, float32.
+        float_buffers_B: That of the float buffers, float32.
+    """
+
+    updates: int
+    parameters_D: Tensor
+    float_buffers_B: Tensor
+
+
+def averages_of(header: StateHeader, vectors: Mapping[str, Tensor]) -> dict[str, AgreedAverage]:
+    """Return the averages that a header lists, given the tensors of its file by name."""
+    return {
+        name: AgreedAverage(updates, *(vectors[average_vector(name, x)] for x in AVERAGED_TENSORS))
+        for name, updates in header.average_updates.items()
+    }
+
+
+@dataclass(frozen=True, eq=False)
 class AgreedState:
     """The agreed model and everything else that determines the next round. Immutable.
 
@@ -91,6 +116,7 @@ class AgreedState:
         initial_values: The values of frozen tensors by name, from the start state. They are not
             part of the root, and are checked against the layout's digests when used.
         statistics: What the state records of the last round.
+        averages: The moving averages of the weights, by name.
         mapped: The memory-mapped file that the tensors are views of, if any.
 
     Raises:
@@ -121,6 +147,7 @@ class AgreedState:
     credit_digest: bytes = NO_DIGEST
     initial_values: Mapping[str, Tensor] = field(default_factory=dict, repr=False)
     statistics: RoundStatistics = field(default_factory=RoundStatistics)
+    averages: Mapping[str, AgreedAverage] = field(default_factory=dict, repr=False)
     mapped: memoryview | None = field(default=None, init=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -204,6 +231,21 @@ class AgreedState:
             )
         return found.reshape(-1)
 
+    @cached_property
+    def average_updates(self) -> Mapping[str, int]:
+        """The names of the moving averages, each with its number of updates."""
+        return {name: average.updates for name, average in self.averages.items()}
+
+    def averaged(self, name: str) -> AgreedState:
+        """Return a view whose model is one of the moving averages. Its root is not signed."""
+        average = self.averages[name]
+        return replace(
+            self,
+            parameters_D=average.parameters_D,
+            float_buffers_B=average.float_buffers_B,
+            averages={},
+        )
+
     def state_dict(self, *, frozen: bool = True) -> dict[str, Tensor]:
         """Return copies of the model's tensors by name, in the model's dtypes, tied names included.
 
@@ -258,8 +300,13 @@ class AgreedState:
             layout.gather(kind, lambda name: (self if name in stored else other).value(name))
             for kind in AGREED_DTYPES
         )
+        averages = {}
+        for name, updates in self.average_updates.items():
+            selected = self.averaged(name).select(names, other)
+            averages[name] = AgreedAverage(updates, selected.parameters_D, selected.float_buffers_B)
         return replace(
             self,
+            averages=averages,
             layout=layout,
             parameters_D=parameters_D,
             float_buffers_B=float_buffers_B,
@@ -286,7 +333,9 @@ class AgreedState:
     @property
     def _header(self) -> StateHeader:
         digests = self.membership_digest, self.credit_digest
-        return StateHeader(self.layout, _counters(self), *digests, self.statistics)
+        return StateHeader(
+            self.layout, _counters(self), *digests, self.statistics, self.average_updates
+        )
 
     def _leaves_v1(self) -> Iterator[bytes]:
         groups: tuple[tuple[str, Kind, Tensor], ...] = (
@@ -306,9 +355,20 @@ class AgreedState:
             yield tensor_root(f"rule/{key}", self.rule_state[key])
 
     def _leaves_v2(self) -> Iterator[bytes]:
-        return _tensor_leaves(
-            self.layout, self.rule_state, self._value_digests, self._history_digests
+        layout = self.layout
+        yield from _tensor_leaves(
+            layout, self.rule_state, self._value_digests, self._history_digests
         )
+        for name, updates in sorted(self.average_updates.items()):
+            stored = self._average_digests[name]
+            averaged = (spec.name for spec in layout.all_tensors if spec.kind != "int_buffer")
+            digests = (stored.get(x) or layout.initial_digest[x] for x in averaged)
+            count = updates.to_bytes(8, "little")
+            yield blake3_digest("state/average", name.encode(), count, *digests)
+
+    @cached_property
+    def _average_digests(self) -> dict[str, dict[str, bytes]]:
+        return {name: self.averaged(name)._value_digests for name in self.averages}
 
     @cached_property
     def _history_digests(self) -> dict[str, tuple[bytes, ...]]:
@@ -341,6 +401,11 @@ class AgreedState:
             name: TensorEntry.of(values) for name, values in zip(FIXED_TENSORS, fixed, strict=True)
         }
         entries |= {state_file.RULE + key: TensorEntry.of(v) for key, v in self.rule_state.items()}
+        for name, average in self.averages.items():
+            own = zip(
+                AVERAGED_TENSORS, (average.parameters_D, average.float_buffers_B), strict=True
+            )
+            entries |= {average_vector(name, vector): TensorEntry.of(x) for vector, x in own}
         for spec in self.layout.frozen if frozen and not self.inner_step else ():
             values = map(self.value, [spec.name])
             entries[state_file.FROZEN + spec.name] = TensorEntry(
@@ -477,7 +542,10 @@ class AgreedState:
 
 
 def cache_digests(
-    state: AgreedState, values: Mapping[str, bytes], histories: Mapping[str, tuple[bytes, ...]]
+    state: AgreedState,
+    values: Mapping[str, bytes],
+    histories: Mapping[str, tuple[bytes, ...]],
+    averages: Mapping[str, Mapping[str, bytes]],
 ) -> None:
     """Give a state the digests that were computed while it was written. They are not checked.
 
@@ -486,8 +554,9 @@ def cache_digests(
         values: The ``values_digest`` of each stored tensor.
         histories: For each stored parameter, that of its momentum and then of its rule state in
             order of key, with ``NO_DIGEST`` for zeros.
+        averages: For each moving average, that of each stored tensor that it covers.
     """
-    vars(state).update(_value_digests=values, _history_digests=histories)
+    vars(state).update(_value_digests=values, _history_digests=histories, _average_digests=averages)
 
 
 def _initial_values_near(checkpoint: Path) -> Mapping[str, Tensor]:
@@ -519,6 +588,7 @@ def _from_content(
         header.credit_digest,
         initial_values,
         header.statistics,
+        averages_of(header, {name: own(values) for name, values in content.averaged.items()}),
     )
     if state.inner_step and content.frozen:
         raise DecodeError("only the start state may contain frozen tensors")
@@ -649,6 +719,11 @@ def _shape_error(state: AgreedState) -> str | None:
     if layout.format.has_tensor_leaves:  # the rule state is split by tensor, like the momentum
         histories = state.rule_state.values()
         expected += [("rule_state", h, torch.float32, layout.parameter_count) for h in histories]
+    for average in state.averages.values():
+        expected += [
+            ("an average", average.parameters_D, torch.float32, layout.parameter_count),
+            ("an average", average.float_buffers_B, torch.float32, layout.float_buffer_count),
+        ]
     for name, values, dtype, size in expected:
         if values.dtype != dtype or tuple(values.shape) != (size,) or values.device.type != "cpu":
             return f"{name} must be a CPU tensor of shape ({size},) and dtype {dtype}"

@@ -27,6 +27,7 @@ from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.wire import Bytes32, Count, Wire, decode, encode
 from torchbft.protocols.round.roles.state_follower import MAX_BACKLOG
 from torchbft.storage.payloads import PayloadStore
+from torchbft.tensors.decays import MAX_AVERAGES
 from torchbft.tensors.state import AgreedState
 
 
@@ -192,8 +193,12 @@ class StateSyncProtocol:
             specs = self._model.start.expected.all_tensors if self._model.start.expected else ()
             return 8 * sum(spec.size for spec in specs) * GROWTH + HEADER_SLACK * bool(specs)
         saved = self._model.saved()
-        frozen = sum(spec.size for spec in saved.state.layout.frozen)  # may have been unfrozen
-        return (os.fstat(saved.file.fileno()).st_size + 8 * frozen) * GROWTH + HEADER_SLACK
+        layout = saved.state.layout
+        frozen = sum(spec.size for spec in layout.frozen)  # may have been unfrozen
+        # A start state has no moving averages yet.
+        averages = MAX_AVERAGES - len(saved.state.averages) if layout.format.has_averages else 0
+        added = 4 * averages * sum(spec.size for spec in layout.all_tensors)
+        return (os.fstat(saved.file.fileno()).st_size + 8 * frozen) * GROWTH + added + HEADER_SLACK
 
     def _offer(self, wanted: StateWanted) -> bytes | None:
         known = self._offers.get(wanted.root, (b"", 0))[:2]

@@ -164,12 +164,17 @@ class RankClient(NodeClient):
         new = [s for s in layout.frozen if known.get(s.name) != layout.initial_digest[s.name]]
         frozen = self._frozen | self._share_boxes(state, {s.name: s.torch_dtype for s in new})
         if self._is_sharded:
-            boxes = self._share_boxes(
-                state, {s.name: AGREED_DTYPES[s.kind] for s in layout.tensors}
-            )
+            dtypes = {s.name: AGREED_DTYPES[s.kind] for s in layout.tensors}
+            boxes = self._share_boxes(state, dtypes)
+            averages = {
+                name: self._share_boxes(state.averaged(name) if state else None, dtypes)
+                for name in header.average_updates
+            }
             root = ranks.broadcast(ranks.lead(lambda: cast(AgreedState, state).root()))
             momentum = self._map_from_first(lambda: [cast(AgreedState, state).outer_momentum_D])
-            shared = state or StateShard(header, cast(bytes, root), frozen | boxes, *momentum or ())
+            shared = state or StateShard(
+                header, cast(bytes, root), frozen | boxes, *momentum or (), average_boxes=averages
+            )
         else:
             shared = self._share_whole(state, frozen)
         if is_current:

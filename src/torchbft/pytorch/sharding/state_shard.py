@@ -16,7 +16,14 @@ from torchbft.tensors.files.tensor_file import TensorEntry, evict_tensor
 from torchbft.tensors.state import AgreedState
 
 _COUNTERS = ("round", "inner_step", "pass_index", "cursor")
-_VECTORS = ("parameters_D", "float_buffers_B", "int_buffers_I", "outer_momentum_D", "rule_state")
+_VECTORS = (
+    "parameters_D",
+    "float_buffers_B",
+    "int_buffers_I",
+    "outer_momentum_D",
+    "rule_state",
+    "averages",
+)
 
 
 class StateShard(AgreedState):
@@ -27,10 +34,12 @@ class StateShard(AgreedState):
     Attributes:
         boxes: The flat values of this rank's box of each tensor.
         mapped_momentum_D: The whole outer momentum, if this rank can map the state's file.
+        average_boxes: For each moving average, its boxes of the stored tensors.
     """
 
     boxes: Mapping[str, Tensor]
     mapped_momentum_D: Tensor | None
+    average_boxes: Mapping[str, Mapping[str, Tensor]]
 
     def __init__(
         self,
@@ -38,11 +47,13 @@ class StateShard(AgreedState):
         root: bytes = NO_DIGEST,
         boxes: Mapping[str, Tensor] | None = None,
         mapped_momentum_D: Tensor | None = None,
+        *,
+        average_boxes: Mapping[str, Mapping[str, Tensor]] | None = None,
     ) -> None:
         fields = {name: value for name, value in vars(header).items() if name != "counters"}
         vars(self).update(fields, **dict(zip(_COUNTERS, header.counters, strict=True)))
         vars(self).update(boxes=boxes or {}, initial_values={}, _root=root)
-        vars(self).update(mapped_momentum_D=mapped_momentum_D)
+        vars(self).update(mapped_momentum_D=mapped_momentum_D, average_boxes=average_boxes or {})
 
     def __getattr__(self, name: str) -> Any:
         if name in _VECTORS:
@@ -51,6 +62,12 @@ class StateShard(AgreedState):
 
     def __repr__(self) -> str:
         return f"StateShard(round={self.round}, root={self.root().hex()})"
+
+    def averaged(self, name: str) -> StateShard:
+        """Return this rank's boxes of one of the moving averages."""
+        return StateShard(
+            StateHeader(self.layout), boxes={**self.boxes, **self.average_boxes[name]}
+        )
 
     def value(self, name: str) -> NoReturn:
         """Raise MisuseError, since no tensor is here whole."""
@@ -66,10 +83,10 @@ def encode_header(state: AgreedState) -> bytes:
     """Return a state file without values. ``state_file.decode`` reads its header."""
     round, inner_step, pass_index, cursor = (getattr(state, name) for name in _COUNTERS)
     digests = state.membership_digest, state.credit_digest
-    header = StateHeader(
-        state.layout, (round, inner_step, pass_index, cursor), *digests, state.statistics
-    )
-    entries = dict.fromkeys(FIXED_TENSORS, TensorEntry(torch.float32, (0,), ()))
+    counters = round, inner_step, pass_index, cursor
+    header = StateHeader(state.layout, counters, *digests, state.statistics, state.average_updates)
+    names = (*FIXED_TENSORS, *header.average_vectors)
+    entries = dict.fromkeys(names, TensorEntry(torch.float32, (0,), ()))
     return b"".join(state_file.encode(header, entries))
 
 

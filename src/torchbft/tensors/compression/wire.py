@@ -3,7 +3,8 @@
 Offset and length of each field::
 
     0   4  magic "TBUP"
-    4   1  version: 1 contains all tensors of the model, 2 a subset, 3 also has marks
+    4   1  version: 1 contains all tensors of the model, 2 a subset, 3 also has marks;
+           plus 128 if the payload has decays
     5   1  selector: 0 dense, 1 top-k of each chunk, 2 mask, 3 sparseloco, 4 compact
     6   1  quantiser: 1 float32, 2 bfloat16, 3 int8, 4 one bit, 5 two bits
     7   1  reserved, zero
@@ -13,7 +14,8 @@ Offset and length of each field::
     24  8  bytes in the parameter section
     32  8  bytes in the float buffer section (float32, never compressed)
     40  8  bytes in the integer buffer section (int64)
-    48     from frame version 2 on: one bit per tensor in order of name, lowest bit first, set if
+    48     the decays of the moving averages, if it has any; see ``decays``
+           from frame version 2 on: one bit per tensor in order of name, lowest bit first, set if
            the payload contains the tensor; zero-padded to a multiple of 8 bytes
            in frame version 3: the marks
            then the three sections, without gaps
@@ -54,6 +56,7 @@ import numpy as np
 
 from torchbft.primitives.errors import DecodeError
 from torchbft.tensors.compression import rice
+from torchbft.tensors.decays import MAX_DECAY_BYTES, decode_decays, encode_decays
 from torchbft.tensors.layout import Kind, StateLayout
 from torchbft.tensors.matrix.idle_rows import idle_rows, with_idle_rows
 from torchbft.tensors.update import Update
@@ -62,6 +65,7 @@ MAGIC = b"TBUP"
 WHOLE = 1
 PARTIAL = 2
 MARKED = 3
+WITH_DECAYS = 128
 HEADER = struct.Struct("<4sBBBBIIQQQQ")
 _IDLE_COUNTS = struct.Struct("<QQ")
 DENSE, SPARSE, MASK, CODED_TOP_K, BLOCKS = range(5)
@@ -74,7 +78,7 @@ def max_head_bytes(layout: StateLayout) -> int:
     size = HEADER.size + (_mask_bytes(layout) if layout.format.has_partial_updates else 0)
     if layout.format.has_marks:  # no Rice code is longer than a bitmap
         size += _mask_bytes(layout) + _IDLE_COUNTS.size + 8 * -(-layout.row_count // 64)
-    return size
+    return size + (MAX_DECAY_BYTES if layout.format.has_averages else 0)
 
 
 def head_bytes(layout: StateLayout | None) -> int:
@@ -105,6 +109,13 @@ def _highest_version(layout: StateLayout) -> int:
 
 def _describe(layout: StateLayout | None) -> tuple[int, bytes]:
     """Return a payload's version, and the bytes between its header and its sections."""
+    version, rest = _describe_tensors(layout)
+    if layout is None or not layout.decays:
+        return version, rest
+    return version + WITH_DECAYS, encode_decays(layout.decays) + rest
+
+
+def _describe_tensors(layout: StateLayout | None) -> tuple[int, bytes]:
     if layout is None or not (layout.frozen or layout.followers or layout.idle):
         return WHOLE, b""
     mask = _encode_mask(layout, layout.slices)
@@ -154,10 +165,15 @@ def decode_head(
     magic, version, *fields = HEADER.unpack_from(head)
     if magic != MAGIC:
         raise DecodeError("not a payload: wrong magic")
+    has_decays = layout.format.has_averages and version > WITH_DECAYS
+    version -= WITH_DECAYS if has_decays else 0
     if tuple(fields[:5]) != expected or not WHOLE <= version <= _highest_version(layout):
         found = [version, *fields[:5]]
         raise DecodeError(f"header {found} does not match this run's codec, {[WHOLE, *expected]}")
-    layout = _decode_layout(version, head[HEADER.size :], layout)
+    decays = decode_decays(head[HEADER.size :]) if has_decays else ()
+    layout = _decode_layout(version, head[HEADER.size + len(encode_decays(decays)) :], layout)
+    if decays != layout.decays:
+        layout = replace(layout, decays=decays)
     size, parameters, floats, ints = fields[5:]
     if size != layout.parameter_count:
         raise DecodeError(
@@ -187,7 +203,7 @@ def _decode_layout(version: int, data: memoryview, layout: StateLayout) -> State
     layout = layout.select(_decode_mask(data[:size], layout))
     if version == MARKED:
         layout = _decode_marks(data[size:], layout)
-    canonical, encoded = _describe(layout)
+    canonical, encoded = _describe_tensors(layout)
     if version != canonical or bytes(data[: len(encoded)]) != encoded:
         raise DecodeError(
             "the tensor mask or the marks are not canonical", code="payload-not-canonical"

@@ -9,6 +9,9 @@ tensor's initial values. The start state alone also holds each frozen tensor, in
 dtype, as ``frozen/<name>``.
 
 In version 3 the metadata also has the patterns of the local tensors, and ``RoundStatistics``.
+
+In version 8 it also lists the moving averages of the weights, each with its number of updates.
+Their tensors are ``average/<name>/parameters`` and ``average/<name>/float_buffers``.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from torchbft.primitives import formats, wire
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.runspec import MAX_CONTRIBUTORS, LocalPatterns
+from torchbft.tensors.decays import MAX_AVERAGES, AverageName
 from torchbft.tensors.files import tensor_file
 from torchbft.tensors.files.tensor_file import TensorEntry
 from torchbft.tensors.layout import Kind, StateLayout, TensorSpec
@@ -34,6 +38,8 @@ START_FILE = "start.safetensors"
 """The file in a member's directory that holds the state before round 0."""
 FIXED_TENSORS = ("parameters", "float_buffers", "int_buffers", "outer_momentum")
 """The tensors in every state file, in the order of the fields of ``AgreedState``."""
+AVERAGED_TENSORS = FIXED_TENSORS[:2]
+"""The tensors of which each moving average has its own."""
 RULE = "rule/"
 FROZEN = "frozen/"
 MAX_RULE_TENSORS = 64
@@ -68,6 +74,17 @@ class StateHeader:
     membership_digest: bytes = NO_DIGEST
     credit_digest: bytes = NO_DIGEST
     statistics: RoundStatistics = field(default_factory=RoundStatistics)
+    average_updates: Mapping[str, int] = field(default_factory=dict)
+
+    @property
+    def average_vectors(self) -> list[str]:
+        """The names in the file of the averages' tensors."""
+        return [average_vector(name, x) for name in self.average_updates for x in AVERAGED_TENSORS]
+
+
+def average_vector(name: str, vector: str) -> str:
+    """Return the name in a state file of an average's counterpart of a flat tensor."""
+    return f"average/{name}/{vector}"
 
 
 @dataclass(frozen=True)
@@ -78,6 +95,7 @@ class StateFileContent:
     fixed: tuple[Tensor, ...]
     rule_state: dict[str, Tensor] = field(default_factory=dict)
     frozen: dict[str, Tensor] = field(default_factory=dict)
+    averaged: dict[str, Tensor] = field(default_factory=dict)
 
 
 class _Metadata(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True):
@@ -100,8 +118,15 @@ class _MetadataV3(_MetadataV2, frozen=True):
     """In the wire encoding, because JSON does not fix how a float is spelled."""
 
 
+class _MetadataV8(_MetadataV3, frozen=True):
+    averages: Annotated[
+        tuple[tuple[AverageName, wire.Count], ...], msgspec.Meta(max_length=MAX_AVERAGES)
+    ]
+
+
 _METADATA = {b"2": _MetadataV2} | {
-    b"%d" % version: _MetadataV3 for version in range(3, formats.LATEST_VERSION + 1)
+    b"%d" % version: _MetadataV8 if formats.of(version).has_averages else _MetadataV3
+    for version in range(3, formats.LATEST_VERSION + 1)
 }
 
 
@@ -127,7 +152,10 @@ def metadata_of(header: StateHeader) -> dict[str, str]:
         initial = tuple((digest.hex(), name not in layout.slices) for name, digest in digests)
         metadata = _MetadataV2(*fields, initial)
     if layout.format.has_round_statistics:
-        metadata = _MetadataV3(*fields, initial, layout.local, wire.encode(header.statistics))
+        later = initial, layout.local, wire.encode(header.statistics)
+        metadata = _MetadataV3(*fields, *later)
+    if layout.format.has_averages:
+        metadata = _MetadataV8(*fields, *later, tuple(sorted(header.average_updates.items())))
     return {"torchbft": msgspec.json.encode(metadata).decode()}
 
 
@@ -161,11 +189,10 @@ def decode(data: memoryview) -> StateFileContent:
         raise DecodeError("the rule state has an unsupported dtype")
     found = {name: (values.dtype, tuple(values.shape)) for name, values in frozen.items()}
     wanted = {spec.name: (spec.torch_dtype, spec.shape) for spec in header.layout.frozen}
-    if tensors.keys() != set(FIXED_TENSORS) or (frozen and found != wanted):
+    if tensors.keys() != {*FIXED_TENSORS, *header.average_vectors} or (frozen and found != wanted):
         raise DecodeError("the file has missing or unexpected tensors")
-    return StateFileContent(
-        header, tuple(tensors[name] for name in FIXED_TENSORS), rule_state, frozen
-    )
+    fixed = tuple(tensors.pop(name) for name in FIXED_TENSORS)
+    return StateFileContent(header, fixed, rule_state, frozen, tensors)
 
 
 def _take(tensors: dict[str, Tensor], prefix: str) -> dict[str, Tensor]:
@@ -198,4 +225,7 @@ def _header(text: str) -> StateHeader:
         statistics = wire.decode(metadata.statistics, RoundStatistics, limit=len(text))
     membership = bytes.fromhex(metadata.membership)
     credit = bytes.fromhex(metadata.credit)
-    return StateHeader(layout, metadata.counters, membership, credit, statistics)
+    averages = metadata.averages if isinstance(metadata, _MetadataV8) else ()
+    if [*averages] != sorted(dict(averages).items()):
+        raise DecodeError("the averages are not in strictly ascending order")
+    return StateHeader(layout, metadata.counters, membership, credit, statistics, dict(averages))

@@ -7,6 +7,7 @@ whose lengths follow from the header and the state before the round:
 2. The change of the followers, rounded.
 3. One bit per row of the model, set if the row is rare.
 4. The float buffers and the integer buffers that move, as little-endian float32 and int64.
+5. The decays of the moving averages, if the run has any. They state their own length.
 
 Shape suffixes: P columns, R rows of the model.
 """
@@ -30,6 +31,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import MAX_CONTRIBUTORS
 from torchbft.tensors.compression import BaseCodec
 from torchbft.tensors.compression.mask import MaskCodec, PartColumns
+from torchbft.tensors.decays import Decay, decode_decays, encode_decays
 from torchbft.tensors.exact import Array
 from torchbft.tensors.files.state_file import MAX_RULE_TENSORS, RoundStatistics
 from torchbft.tensors.layout import StateLayout
@@ -68,6 +70,7 @@ class RoundAggregate:
         parameters: The aggregate of those parameters.
         followers: The pooled change of the followers that move, if any do.
         buffers: Stores those buffers, pooled.
+        decays: What the round does to each moving average.
     """
 
     moving: StateLayout
@@ -76,6 +79,7 @@ class RoundAggregate:
     buffers: AgreedState
     statistics: RoundStatistics
     advanced: Advanced
+    decays: tuple[Decay, ...] = ()
 
 
 def moving_buffers(state: AgreedState, moving: StateLayout) -> AgreedState:
@@ -131,6 +135,7 @@ class AggregateCodec:
             np.packbits(parameters.rare_R).tobytes()
             + aggregate.buffers.float_buffers_B.numpy().astype("<f4").tobytes()
             + aggregate.buffers.int_buffers_I.numpy().astype("<i8").tobytes()
+            + encode_decays(aggregate.decays)
         )
         sizes = [4 + len(head), *(rounded_bytes(own, self.bits) for own, _ in vectors), len(rest)]
         data = np.empty(sum(sizes), np.uint8)
@@ -163,9 +168,12 @@ class AggregateCodec:
             4 * buffers.layout.float_buffer_count,
             8 * buffers.layout.int_buffer_count,
         ]
+        rest = data[sum(sizes) :].data
+        decays = decode_decays(rest) if len(rest) and layout.format.has_averages else ()
+        sizes.append(len(encode_decays(decays)))
         if len(data) != sum(sizes):
             raise DecodeError(f"the aggregate has {len(data)} bytes, expected {sum(sizes)}")
-        _, *vectors, change, rare, floats, integers = _sections(data, sizes)
+        _, *vectors, change, rare, floats, integers, _ = _sections(data, sizes)
         gradient_P, *history = (read_rounded(section, columns, self.bits) for section in vectors)
         rare_R = np.unpackbits(rare, count=layout.row_count).astype(np.bool_)
         rule_state = dict(zip(header.rule_keys, history, strict=True))
@@ -184,6 +192,7 @@ class AggregateCodec:
                 tuple(PeerId(name) for name, _, _, is_rejected in header.members if is_rejected),
                 {PeerId(name): norm for name, _, norm, _ in header.members},
             ),
+            decays,
         )
 
     def _columns(self, layout: StateLayout, part: int) -> Columns:

@@ -23,11 +23,18 @@ from torch import Tensor
 from torchbft.primitives.filesync import write_all
 from torchbft.tensors.exact import spans
 from torchbft.tensors.files import state_file, tensor_file
-from torchbft.tensors.files.state_file import FIXED_TENSORS, NO_DIGEST, RULE, StateHeader
+from torchbft.tensors.files.state_file import (
+    AVERAGED_TENSORS,
+    FIXED_TENSORS,
+    NO_DIGEST,
+    RULE,
+    StateHeader,
+    average_vector,
+)
 from torchbft.tensors.files.state_root import tensor_view
 from torchbft.tensors.files.tensor_file import STREAMED_VALUES, TensorEntry
 from torchbft.tensors.layout import AGREED_DTYPES, StateLayout, TensorSpec
-from torchbft.tensors.state import AgreedState, cache_digests, values_hasher
+from torchbft.tensors.state import AgreedState, averages_of, cache_digests, values_hasher
 from torchbft.tensors.threads import Jobs
 from torchbft.tensors.workspace import pooled_empty, workspace
 
@@ -94,6 +101,11 @@ class StateStream:
             VALUES[kind]: TensorEntry(dtype, (layout.count(kind),), ())
             for kind, dtype in AGREED_DTYPES.items()
         } | {name: TensorEntry(v, (layout.parameter_count,), ()) for name, v in histories.items()}
+        self._vectors |= {
+            average_vector(name, vector): self._vectors[vector]
+            for name in header.average_updates
+            for vector in AVERAGED_TENSORS
+        }
         self._histories = (MOMENTUM, *(RULE + key for key in sorted(rule_dtypes)))
         self._digests: dict[tuple[str, str], Callable[[], bytes]] = {}
 
@@ -129,6 +141,7 @@ class StateStream:
             header.credit_digest,
             self._initial_values,
             header.statistics,
+            averages_of(header, vectors),
         )
 
     def fill(self, image: memoryview) -> AgreedState:
@@ -176,15 +189,25 @@ class StateStream:
                 vectors = (
                     VALUES[spec.kind],
                     *(self._histories if spec.kind == "parameter" else ()),
+                    *self._average_vectors(spec).values(),
                 )
                 for vector in vectors if is_hashed and layout.format.has_tensor_leaves else ():
                     self._digests[vector, spec.name] = jobs.start(digest, vector, spec, parts)
+
+    def _average_vectors(self, spec: TensorSpec) -> dict[str, str]:
+        """Return the vector in which each average has a tensor. Integers are not averaged."""
+        names = self._header.average_updates if VALUES[spec.kind] in AVERAGED_TENSORS else ()
+        return {name: average_vector(name, VALUES[spec.kind]) for name in names}
 
     def _with_digests(self, state: AgreedState) -> AgreedState:
         """From version 2 on, let the state's root cost no further pass over its values."""
         if state.layout.format.has_tensor_leaves:
             found = self._digests
             specs = state.layout.tensors
+            averages: dict[str, dict[str, bytes]] = {name: {} for name in state.averages}
+            for spec in specs:
+                for name, vector in self._average_vectors(spec).items():
+                    averages[name][spec.name] = found[vector, spec.name]()
             cache_digests(
                 state,
                 {spec.name: found[VALUES[spec.kind], spec.name]() for spec in specs},
@@ -192,6 +215,7 @@ class StateStream:
                     spec.name: tuple(found[name, spec.name]() for name in self._histories)
                     for spec, _ in state.layout.group("parameter")
                 },
+                averages,
             )
         return state
 
