@@ -176,6 +176,8 @@ class LoopDriver:
             is_alone = share == (0, 1) and ranks.size == 1
             self.work = self._create_work(schedulers, initial, options, is_alone=is_alone)
             on_failure.callback(self.work.hooks.close)
+            self.work.averages = script.averages
+            script.averages.ignore_while(lambda: self.extensions.position is not None)
             intercept_updates(self.work, options.hook, run)
 
             with ranks.together():
@@ -207,8 +209,9 @@ class LoopDriver:
             self._opener.cycle = self.cycle
             on_failure.pop_all()
 
+        own = {name: value for name, value in keep.items() if value not in script.averages}
         self.observed = ObservedLoop(
-            run, model, share[1], keep, self._batches_left, self._announce_lists
+            run, model, share[1], own, self._batches_left, self._announce_lists
         )
         self._attach_extensions(options.member_data, share)
         atexit.register(self._on_exit)

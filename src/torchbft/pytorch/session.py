@@ -684,8 +684,9 @@ def join(
             a callable that takes a dict.
         data_parallel: (index, count) of this process among those that train on different samples.
             By default they are the ranks of DDP or of FSDP2's mesh.
-        keep: Objects with ``state_dict`` and ``load_state_dict`` by name, such as a moving average
-            of the weights. They are saved with each round, and restored after a restart.
+        keep: Objects with ``state_dict`` and ``load_state_dict`` by name. They are saved with each
+            round, and restored after a restart. A moving average of the weights, such as torch's
+            ``AveragedModel``, becomes the same at every member, and ``export`` can write it.
         tokenizer: A Hugging Face tokenizer or processor. It is compared with the other members',
             as the configuration of a transformers or peft model is.
         listen: ``HOST:PORT`` for the node to bind, and after a comma CometBFT's, if the others dial

@@ -285,6 +285,21 @@ def test_a_private_member_announces_no_class_names(is_private, tmp_path, monkeyp
     assert bool(load_lists(tmp_path)) == (not is_private)
 
 
+def test_a_private_members_average_does_not_reveal_its_physical_batches():
+    from opacus.utils.batch_memory_manager import BatchMemoryManager
+
+    _, model, optimizer, loader = made_private()
+    average, batches = torch.optim.swa_utils.AveragedModel(model), 0
+    swarm = torchbft.join(RUN, model, optimizer, link=SoloNode(RUN), keep={"average": average})
+    options = {"data_loader": loader, "max_physical_batch_size": 2, "optimizer": optimizer}
+    with BatchMemoryManager(**options) as split:
+        for batch in swarm.batches(split):
+            take_step(model, optimizer, batch)
+            average.update_parameters(model)
+            batches += 1
+    assert swarm.state.average_updates["average"] == swarm.state.inner_step < batches
+
+
 def test_a_private_optimizer_needs_an_accountant():
     engine, model, optimizer, _ = made_private()
     optimizer.attach_step_hook(None)

@@ -17,12 +17,12 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Batch, MapStyle, is_map_style
 from torchbft.pytorch.extensions.loop_step import LoopStep, ReplayPosition
 from torchbft.pytorch.extensions.observed_loop import ObservedLoop
-from torchbft.pytorch.extensions.user_code import claim_package
 from torchbft.pytorch.links.base import RunOver, TrainerHook
 from torchbft.pytorch.links.client import NodeClient
 from torchbft.pytorch.loading.member_data import MemberData
 from torchbft.pytorch.round.attacker import TrainBatch
 from torchbft.pytorch.round.local_round import LocalRound
+from torchbft.pytorch.round.script.user_code import claim_package
 from torchbft.pytorch.task import Task
 from torchbft.tensors.state import AgreedState
 

@@ -36,10 +36,10 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset
 
-from torchbft.pytorch.extensions.user_code import is_script
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.randomness import OwnGenerator
 from torchbft.pytorch.round.script.kept import is_stateful
+from torchbft.pytorch.round.script.user_code import is_script
 
 FULL_DEPTH = 2
 MAX_DISTANT_OBJECTS = 2048

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from torch import nn
@@ -33,6 +33,7 @@ from torchbft.primitives.machine import LocalSettings
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
 from torchbft.pytorch.reporting.discarded import DiscardWarnings
+from torchbft.pytorch.round.averages.kept import KeptAverages
 from torchbft.pytorch.round.deviation import kept_deviation
 from torchbft.pytorch.round.encoding.encoder import UpdateEncoder
 from torchbft.pytorch.round.encoding.error_feedback import ErrorFeedback
@@ -49,6 +50,7 @@ from torchbft.pytorch.round.weights import ModelWeights
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.compression import BaseCodec
 from torchbft.tensors.compression.lowbit import LowBitCodec
+from torchbft.tensors.decays import Decay
 from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.pipeline import UpdatePipeline
@@ -104,6 +106,7 @@ class LocalRound:
         splits: How each tensor is split among the ranks.
         kept: The optimizers' state between rounds, and their copies of the weights.
         local: The tensors that the members do not share.
+        averages: The script's moving averages of the weights. Set them before ``resume``.
         sent: The tensors of each update.
         feedback: The error-feedback residual. After a restart, restore it before ``begin``.
         writer: Encodes each update.
@@ -160,6 +163,7 @@ class LocalRound:
         )
         self.cooldown = Cooldown(model, optimizers, hooks, training)
         self.local = LocalTensors(model, run, residual_folder, ranks)
+        self.averages = KeptAverages(run, model, {})
         self.sent = SentTensors(
             run, layout, self.sync, optimizers, hooks, self.kept.copies, self._gradients, ranks
         )
@@ -198,6 +202,7 @@ class LocalRound:
         """Continue from an agreed state that this process did not help to compute."""
         self.weights.load(Origin(state))
         self.local.load(state.inner_step)
+        self.averages.load(state)
         self._inner.resume(state)
         is_under_way = 0 < state.inner_step < self._training.rounds
         if self._training.contribution == "momentum" and is_under_way:
@@ -211,11 +216,13 @@ class LocalRound:
         """Load the agreed weights into the model, discarding local progress."""
         self._observe(state)
         self.weights.load(Origin(state))
+        self.averages.load(state, is_forced=True)
 
     @standard_tensor_defaults()
     def restart(self) -> None:
         """Load the weights that the open round started from, discarding local progress."""
         self.weights.restart()
+        self.averages.restart()
         self.sent.watch_edits()
 
     @standard_tensor_defaults()
@@ -224,9 +231,11 @@ class LocalRound:
         self.cooldown.end()
         self.load(over.state)
         self.local.load(over.state.inner_step)
+        self.averages.load(over.state, is_forced=bool(over.state.layout.local))
         if over.status == "finished":
             self.feedback.forget()
             self.kept.clear_files()
+            self.averages.check_agreed(over.state)
 
     def _observe(self, state: AgreedState) -> None:
         """Show the encoder the outer step that led to ``state``, before the weights move there."""
@@ -251,7 +260,9 @@ class LocalRound:
                 self.weights.merge_head_start()
             else:
                 self._prepare_steps(start.state)
+        self.averages.load(start.state)
         if not is_ahead:
+            self.averages.restart()
             self.sent.watch_edits()
         elif self.sent.edits is not None:
             self.sent.edits.skip()
@@ -303,6 +314,8 @@ class LocalRound:
     def finish(self) -> Contribution:
         """Return the contribution of the batches since ``begin``."""
         layout = self._end_training()
+        if decays := self._take_decays():
+            layout = replace(layout, decays=decays)
         if reason := _size_error(self._run, self.codec, layout):
             return Contribution(b"", fault=reason)
 
@@ -350,6 +363,9 @@ class LocalRound:
             self._discards.check(self.sent.layout, self._state, outcome.state)
         self._observe(outcome.state)
         self.weights.defer(Origin(outcome.state))
+        self.averages.load(outcome.state)
+        if outcome.accepted:
+            self.averages.check_agreed(outcome.state)
 
     @standard_tensor_defaults()
     def _end_training(self) -> StateLayout:
@@ -373,6 +389,9 @@ class LocalRound:
             changes = self._gradients.take(layout, self._ranks)
         turn = self._state.inner_step // self._training.inner_steps
         return UpdateDraft(self._round, turn, layout, live, changes)
+
+    def _take_decays(self) -> tuple[Decay, ...]:
+        return self.averages.finish()
 
     def _trace_root(self) -> bytes:
         return NO_TRACE

@@ -95,7 +95,7 @@ def test_kept_objects_continue_after_a_restart(tmp_path, caplog):
     final, average, tally = tallied(tmp_path, resume=state)
     assert tally == WHOLE
     assert torch.equal(average.module.weight, expected.module.weight)
-    assert "restored 'average'" in caplog.text
+    assert "restored 'tally'" in caplog.text
     assert "did not restore" not in caplog.text
     assert tallied(tmp_path, resume=final)[2] == WHOLE, "also once the run has finished"
 
@@ -223,21 +223,21 @@ def test_a_scaler_is_kept_unlisted_and_other_state_is_named(tmp_path, caplog):
     def train(crash=None, resume=None):
         model, optimizer = parts()
         scaler = torch.amp.GradScaler("cpu", init_scale=1.0, growth_interval=1)
-        average, teacher = AveragedModel(model), nn.Linear(2, 2)
+        tally, teacher = Tally(), nn.Linear(2, 2)
         swarm = joined(tmp_path, model, optimizer, resume=resume)
         for x, y in until(swarm, swarm.batches(DATA), crash):
             optimizer.zero_grad()
             scaler.scale(nn.functional.mse_loss(model(x), y)).backward()
             scaler.step(optimizer)
             scaler.update()
-            average.update_parameters(model)
+            tally.values["steps"] += 1
         swarm.leave()
         return swarm.state, scaler.get_scale(), teacher
 
     state, *_ = train(crash=2)
     assert "keep=" not in caplog.text
     assert train(resume=state)[1] == 2.0 ** (ROUNDS * STEPS)
-    assert "keep={'average': average}" in caplog.text
+    assert "keep={'tally': tally}" in caplog.text
     assert caplog.text.count("keep=") == 1
 
 

@@ -209,6 +209,36 @@ def test_a_job_overlaps_as_one_process_does(codec):
     assert root("plain") != scripted(run_of(codec=codec), "plain", SoloNode(run_of(codec=codec)))[1]
 
 
+class ShardedAverage:
+    """Like diffusers' ``EMAModel``, it clones the parameters, and so their sharding."""
+
+    def __init__(self, model):
+        self.shadows = [parameter.detach().clone() for parameter in model.parameters()]
+
+    def step(self, parameters):
+        for shadow, parameter in zip(self.shadows, parameters, strict=True):
+            shadow.lerp_(parameter.detach(), 0.25)
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+def test_every_rank_holds_the_agreed_average(kind):
+    def averaged(kind):
+        model, run = distribute(build(), kind), run_of()
+        optimizer, average = torch.optim.SGD(model.parameters(), lr=0.125), ShardedAverage(model)
+        with join(run, model, optimizer, SoloNode(run), keep={"average": average}) as swarm:
+            while swarm.begin():
+                number = 10 * swarm.ledger_round + swarm.batch_index
+                scripted_step(getattr(model, "module", model), optimizer, number)
+                average.step(model.parameters())
+                swarm.step()
+        whole = (x.full_tensor() if isinstance(x, DTensor) else x for x in average.shadows)
+        return swarm.state.root(), swarm.state.average_updates, [x.tolist() for x in whole]
+
+    expected = averaged("plain")
+    assert expected[1] == {"average": ROUNDS * STEPS}
+    assert run_ranks(2, lambda _: averaged(kind)) == [expected] * 2
+
+
 def on_another_host(monkeypatch, rank):
     """Make a forked rank unable to reach the files of rank 0."""
     if dist.get_rank() == rank:

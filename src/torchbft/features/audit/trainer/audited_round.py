@@ -45,6 +45,7 @@ from torchbft.pytorch.round.optimizers.weight_copies import StateKey
 from torchbft.pytorch.round.state_files import TensorForm
 from torchbft.pytorch.round.step_hooks import Stage
 from torchbft.pytorch.task import derive_seed
+from torchbft.tensors.decays import Decay
 from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.dtensors import is_dtensor, local_values, with_local_values
 from torchbft.tensors.layout import StateLayout
@@ -78,6 +79,7 @@ class AuditedRound(LocalRound):
         carry_digest: Its digest.
         sketch: Its sketch. Empty in version 2 and the exact tier.
         ahead: The steps that the round took from the carried weights, or None without a head start.
+        decays: Those of the round's payload. A replay is given the member's.
         gradient: The gradient of the latest step.
         forms: The types and shapes that loaded optimizer state must have. It is set before any
             that another member opened is loaded.
@@ -138,6 +140,7 @@ class AuditedRound(LocalRound):
         self.carry_digest = b""
         self.sketch = b""
         self.ahead: int | None = None
+        self.decays: tuple[Decay, ...] = ()
         self.gradient = StepGradient(self.collectives, has_several_optimizers=len(optimizers) > 1)
         self.forms: snapshots.Forms | None = None
 
@@ -435,6 +438,9 @@ class AuditedRound(LocalRound):
         """Return the round's contribution, and set ``transcript``, ``carry`` and ``sketch``."""
         self.merge_if_due()
         return super().finish()
+
+    def _take_decays(self) -> tuple[Decay, ...]:
+        return self.decays
 
     def _trace_root(self) -> bytes:
         carry = self._live_carry()

@@ -27,6 +27,7 @@ from torchbft.features.audit.trainer.opening import (
     RoundNotes,
     Subject,
     Transcript,
+    decode_noted_header,
     read_opening,
     read_state,
 )
@@ -335,7 +336,7 @@ class AuditDuties:
         header = self._ranks.broadcast(header)
         if opening is None:
             assert header is not None, "rank 0 has the opening"
-            shared = wire.decode(header, NotedHeader, limit=len(header))
+            shared = decode_noted_header(header, len(header))
             opening = Opening({}, shared.transcript, {}, shared.notes)
         carry = self._collectives.scatter(opening.carry)
         return Subject(claim, state, carry, opening.notes, whole_carry=opening.carry), opening

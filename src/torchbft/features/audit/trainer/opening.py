@@ -10,6 +10,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import Annotated
+
+import msgspec
 
 from torchbft.features.audit.ledger import commitments
 from torchbft.features.audit.ledger.records import Claim
@@ -23,6 +26,7 @@ from torchbft.primitives import wire
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.formats import Format
 from torchbft.primitives.wire import Bytes32, Count, Wire
+from torchbft.tensors.decays import MAX_AVERAGES, Decay
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 
@@ -96,6 +100,39 @@ class NotedHeader(Wire, frozen=True):
     notes: RoundNotes
 
 
+class AveragedNotes(RoundNotes, frozen=True):
+    """The notes of a member that keeps moving averages.
+
+    Attributes:
+        decays: Those in its payload. They do not follow from the steps, so a replay repeats them.
+    """
+
+    decays: Annotated[tuple[Decay, ...], msgspec.Meta(min_length=1, max_length=MAX_AVERAGES)] = ()
+
+
+class _AveragedHeader(NotedHeader, frozen=True):
+    notes: AveragedNotes
+
+
+def with_decays(notes: RoundNotes, decays: tuple[Decay, ...]) -> RoundNotes:
+    """Return the notes of a round whose payload has these decays, which may be none."""
+    return AveragedNotes(**msgspec.structs.asdict(notes), decays=decays) if decays else notes
+
+
+def decode_notes(data: memoryview) -> RoundNotes:
+    """Decode notes of either kind. Raises DecodeError."""
+    with suppress(DecodeError):
+        return wire.decode(data, RoundNotes, limit=data.nbytes)
+    return wire.decode(data, AveragedNotes, limit=data.nbytes)
+
+
+def decode_noted_header(data: bytes | memoryview, limit: int) -> NotedHeader:
+    """Decode a header with notes of either kind. Raises DecodeError."""
+    with suppress(DecodeError):
+        return wire.decode(data, _AveragedHeader, limit=limit)
+    return wire.decode(data, NotedHeader, limit=limit)
+
+
 @dataclass(frozen=True)
 class Opening:
     """What a member has opened, checked against its claim.
@@ -126,6 +163,11 @@ class Subject:
     notes: RoundNotes = RoundNotes()  # noqa: RUF009  (it is frozen)
     positions: Sequence[int] = ()
     whole_carry: TensorSnapshot = field(default_factory=dict)
+
+    @property
+    def decays(self) -> tuple[Decay, ...]:
+        """The decays that the member says its payload has."""
+        return self.notes.decays if isinstance(self.notes, AveragedNotes) else ()
 
     def without_carry(self) -> Subject:
         """Return the same round, from the agreed state alone."""
@@ -227,8 +269,10 @@ def _read_header(section: memoryview, claim: Claim, layout: StateLayout) -> Note
     with suppress(DecodeError):
         plain = wire.decode(section, OpeningHeader, limit=limit)
         return NotedHeader(plain.link, plain.transcript, RoundNotes())
-    header = wire.decode(section, NotedHeader, limit=limit)
-    if not layout.format.has_round_notes or (header.notes.ahead or 0) > claim.steps:
+    header = decode_noted_header(section, limit)
+    is_averaged = isinstance(header.notes, AveragedNotes)
+    is_known = layout.format.has_averages if is_averaged else layout.format.has_round_notes
+    if not is_known or (header.notes.ahead or 0) > claim.steps:
         raise DecodeError("its notes do not fit the round")
     return header
 

@@ -14,7 +14,13 @@ from torchbft.features.audit.trainer import snapshots
 from torchbft.features.audit.trainer.audited_round import AuditedRound
 from torchbft.features.audit.trainer.bundle import BundleWriter, read_sections, read_snapshot
 from torchbft.features.audit.trainer.carry import carry_root
-from torchbft.features.audit.trainer.opening import RoundNotes, Transcript, header_limit
+from torchbft.features.audit.trainer.opening import (
+    RoundNotes,
+    Transcript,
+    decode_notes,
+    header_limit,
+    with_decays,
+)
 from torchbft.features.audit.trainer.snapshots import TensorSnapshot
 from torchbft.primitives import wire
 from torchbft.primitives.errors import DecodeError, StorageError
@@ -23,6 +29,7 @@ from torchbft.primitives.wire import Count, Wire
 from torchbft.pytorch.links.base import RoundStart
 from torchbft.pytorch.round.local_round import Contribution, LocalRound
 from torchbft.storage.fsync import replace_file
+from torchbft.tensors.decays import Decay
 from torchbft.tensors.state import AgreedState
 
 _log = logging.getLogger(__name__)
@@ -100,7 +107,7 @@ class OwnRounds:
         tensors, header, *rest = read_sections(map_file(path))
         record = wire.decode(header, OwnRecord, limit=limit)
         carry = read_snapshot(tensors)
-        notes = wire.decode(rest[0], RoundNotes, limit=rest[0].nbytes) if rest else RoundNotes()
+        notes = decode_notes(rest[0]) if rest else RoundNotes()
         return OwnRound(record, carry, notes)
 
 
@@ -188,7 +195,7 @@ class MemberRound(AuditedRound):
                 digest=self.carry_digest,
                 sketch=self.sketch,
             )
-        own = OwnRound(record, self.carry, notes)
+        own = OwnRound(record, self.carry, with_decays(notes, self.decays))
 
         def save() -> str:
             try:
@@ -202,6 +209,10 @@ class MemberRound(AuditedRound):
             return replace(contribution, fault=fault)
         self._latest = transcript.root()
         return contribution
+
+    def _take_decays(self) -> tuple[Decay, ...]:
+        self.decays = self.averages.finish()
+        return self.decays
 
     @property
     def state(self) -> AgreedState:

@@ -110,6 +110,7 @@ class BaseReplica(ABC):
             self.learn_forms(subject)
         self._subject = subject
         work.member = claim.member
+        work.decays = subject.decays
         assigned = [index for part in claim.assignment for index in sample_indices(part)]
         self._positions = subject.positions or assigned
         self._open(hook)

@@ -28,11 +28,11 @@ from torchbft.pytorch.extensions.base import LossFunction
 from torchbft.pytorch.extensions.checked_indices import checking_indices
 from torchbft.pytorch.extensions.observed_loop import ObservedLoop
 from torchbft.pytorch.extensions.training_state import SavedValues, TrainingState, WatchedValues
-from torchbft.pytorch.extensions.user_code import claim_package, is_script
 from torchbft.pytorch.judging import judging
 from torchbft.pytorch.loading.recent_batches import copy_batch
 from torchbft.pytorch.operator_hooks import EAGERLY
 from torchbft.pytorch.randomness import seeding
+from torchbft.pytorch.round.script.user_code import claim_package, is_script
 from torchbft.pytorch.sharding.lockstep import aborting_together
 from torchbft.pytorch.sharding.ranks import Ranks
 

@@ -50,14 +50,18 @@ def is_data_source(value: object) -> bool:
     return isinstance(value, Iterable) and not isinstance(value, nn.Module | Mapping)
 
 
-def check_keepable(name: object, value: Any) -> None:
-    """Raise ConfigError unless an entry of ``keep`` can be saved."""
+def check_name(name: object) -> None:
+    """Raise ConfigError unless a key of ``keep`` can be part of a file's name."""
+    if not (isinstance(name, str) and _NAME.fullmatch(name)):
+        hint = "use up to 64 letters, digits, dots, hyphens and underscores"
+        raise _not_keepable(name, "it is not a valid name", hint)
+
+
+def check_keepable(name: str, value: Any) -> None:
+    """Raise ConfigError unless a value of ``keep`` can be saved."""
     problem = ""
     hint = "give it both methods, and let its state hold only tensors, numbers, strings and lists"
-    if not (isinstance(name, str) and _NAME.fullmatch(name)):
-        problem = "it is not a valid name"
-        hint = "use up to 64 letters, digits, dots, hyphens and underscores"
-    elif not all(hasattr(value, method) for method in ("state_dict", "load_state_dict")):
+    if not all(hasattr(value, method) for method in ("state_dict", "load_state_dict")):
         problem = f"a {type(value).__name__} has no state_dict and load_state_dict"
     elif not is_data_source(value):  # asking a loader would start its workers
         try:
@@ -65,9 +69,12 @@ def check_keepable(name: object, value: Any) -> None:
         except (TypeError, RecursionError) as error:
             problem = str(error)
     if problem:
-        raise ConfigError(
-            f"cannot keep {name!r:.80}: {problem}", where="join", hint=hint, code="not-keepable"
-        )
+        raise _not_keepable(name, problem, hint)
+
+
+def _not_keepable(name: object, problem: str, hint: str) -> ConfigError:
+    what = f"cannot keep {name!r:.80}: {problem}"
+    return ConfigError(what, where="join", hint=hint, code="not-keepable")
 
 
 class KeptObject:

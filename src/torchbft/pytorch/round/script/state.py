@@ -13,10 +13,18 @@ from torch.optim import Optimizer
 
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.round.averages.kept import KeptAverages
+from torchbft.pytorch.round.averages.watch import AverageWatch
 from torchbft.pytorch.round.optimizers.inner_optimizer import has_step_count, unwrap_scheduler
 from torchbft.pytorch.round.optimizers.plateau import needs_metric
 from torchbft.pytorch.round.script import privacy
-from torchbft.pytorch.round.script.kept import KeptObjects, Stateful, check_keepable, is_data_source
+from torchbft.pytorch.round.script.kept import (
+    KeptObjects,
+    Stateful,
+    check_keepable,
+    check_name,
+    is_data_source,
+)
 from torchbft.pytorch.round.script.schedulers import KeptScheduler
 from torchbft.pytorch.round.script.secret_generators import SecretGenerators, check_generators
 from torchbft.pytorch.round.script.watches import (
@@ -48,6 +56,7 @@ class ScriptState:
 
     Attributes:
         is_private: The member trains with differential privacy.
+        averages: The moving averages in ``keep``, which the agreed state holds.
         kept: The objects that are saved with each round.
         secrets: A private member's generators.
         rates: Watches learning rates that no scheduler sets.
@@ -76,7 +85,12 @@ class ScriptState:
         self._model = model
         self._optimizers = optimizers
         self._schedulers = [*map(unwrap_scheduler, schedulers)]
+        for name in keep:
+            check_name(name)
+        self.averages = KeptAverages(run, model, keep)
+        keep = {name: value for name, value in keep.items() if value not in self.averages}
         self._keep = keep
+        self._own_averages = AverageWatch(run, model, self.averages, keep, warn)
         self._ranks = ranks
         self._warn = warn
         for name, value in keep.items():
@@ -97,6 +111,8 @@ class ScriptState:
                 code="accountant-missing",
             )
         self.steps = StepWatch(optimizers, warn, hooks)
+        if self.is_private:
+            self.averages.limit_to_steps(lambda: self.steps.count)
         is_scheduled = bool(schedulers) or any(hasattr(x, "optimizer") for x in keep.values())
         self.rates = RateWatch(() if is_scheduled else optimizers, warn)
         self.weights = WeightWatch(model, warn)
@@ -148,8 +164,10 @@ class ScriptState:
             self.kept.add(f"scaler.{index}", unlisted[index])
         for name, value in objects.items():
             is_known = self._is_joined(value) or value in self.kept or privacy.is_accountant(value)
-            if not (is_known or is_data_source(value) or _trains(value, weights)):
+            is_agreed = value in self.averages or _trains(value, weights)
+            if not (is_known or is_agreed or is_data_source(value)):
                 self._unkept[name] = value
+        self._own_averages.search()
 
     def keep_data(self, passes: Stateful, source: object) -> None:
         """Keep the position in the training data, with the number of its pass."""
@@ -191,6 +209,7 @@ class ScriptState:
         """Prepare for a batch, and begin to watch what a restart has not restored."""
         if self.is_private:
             self._buffers.before_batch()
+        self._own_averages.sample()  # a script may take a snapshot of a round's first weights
         if self._unkept:
             is_restart = inner_step > 0 and not self._has_finished
             self._lost = LostStateWatch(self._unkept, self._warn) if is_restart else None
@@ -203,6 +222,7 @@ class ScriptState:
         """
         is_within_step = self.is_private and not self.steps.has_stepped
         self.steps.end_batch()
+        self._own_averages.sample()
         self.report_undone(self._buffers.after_batch())
         return is_within_step
 
@@ -229,6 +249,8 @@ class ScriptState:
     def finish(self, inner_step: int) -> str:
         """Save all state after a round. Return why its update must not be sent, if so."""
         self._has_finished = True
+        self._own_averages.check()
+        self._own_averages.search()
         if self.is_private:
             privacy.check_prior(self._model)
         else:
@@ -260,12 +282,16 @@ class ScriptState:
     def around_callbacks(self, inner_step: int) -> Iterator[None]:
         """Watch the ``on_round`` callbacks of the agreed model at a step."""
         self.weights.note()
-        with self.kept.saving_changes(inner_step):
+        self._own_averages.sample()
+        with self.kept.saving_changes(inner_step), self.averages.between_rounds():
             yield
+        self._own_averages.sample()
+        self._own_averages.check()
         self.weights.check("in on_round")
 
     def close(self) -> None:
-        """Give the schedulers their own classes back. Not collective."""
+        """Give the schedulers and the averages their own behaviour back. Not collective."""
+        self.averages.close()
         for adapter in self._adapters:
             adapter.close()
 

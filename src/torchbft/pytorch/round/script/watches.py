@@ -62,6 +62,7 @@ class StepWatch:
 
     Attributes:
         has_stepped: One has since the last ``end_batch``.
+        count: The steps of this session.
     """
 
     def __init__(self, optimizers: Sequence[Optimizer], warn: Warn, hooks: StepHooks) -> None:
@@ -70,6 +71,7 @@ class StepWatch:
             if target is not None:
                 hooks.after_step(Stage.STEP_COUNT, target, self._after_step)
         self.has_stepped = False
+        self.count = 0
         self._batches = 0
         self._gaps: list[int] = []
         """For each step of the round, the batches since the step before."""
@@ -77,6 +79,7 @@ class StepWatch:
 
     def _after_step(self, *_: object) -> None:
         self.has_stepped = True
+        self.count += 1
 
     def begin_round(self) -> None:
         """Forget the steps of a round that was given up, or of a discarded head start."""

@@ -10,6 +10,7 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 from torch.optim import lr_scheduler
+from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader
 
 import torchbft
@@ -60,6 +61,7 @@ class Script:
     before: object = lambda script, batch: batch
     after: object = lambda script: None
     inside: object = lambda script: None
+    is_averaged: bool = False
     logged: list = field(default_factory=list)
 
     def optimizer_of(self, model):
@@ -86,7 +88,9 @@ class Script:
         self.optimizer, self.metrics = self.optimizer_of(self.model), []
         self.scheduler = self.schedule and self.schedule(self.optimizer)
         parts = self.model, self.optimizer, self.scheduler
-        self.swarm = torchbft.join(self.run, *parts, link=link, metrics=self.metrics.append)
+        self.keep = {"average": AveragedModel(self.model)} if self.is_averaged else {}
+        options = {"link": link, "metrics": self.metrics.append, "keep": self.keep}
+        self.swarm = torchbft.join(self.run, *parts, **options)
         self.swarm.audit_with(self.train_step, self.data)
         if self.steps_per_round:
             self.swarm.on_round(lambda _: self.scheduler.step())
@@ -132,6 +136,18 @@ class Script:
 def test_every_round_and_step_of_an_honest_loop_passes(settings, node, tmp_path):
     run = make_run(**settings)
     assert all_pass(cross_audit(Script(run), Script(run), run, tmp_path, **node))
+
+
+@pytest.mark.parametrize("place", ["after", "inside"])
+def test_a_loop_with_a_moving_average_passes_and_replays_do_not_update_it(place, tmp_path):
+    def update(script):
+        script.keep["average"].update_parameters(script.model)
+
+    run = make_run(rounds=2, overlap=place == "after")
+    scripts = [Script(run, is_averaged=True, **{place: update}) for _ in range(2)]
+    assert all_pass(cross_audit(*scripts, run, tmp_path))
+    for script in scripts:
+        assert script.swarm.state.average_updates == {"average": script.swarm.state.inner_step}
 
 
 @pytest.mark.covering

@@ -31,12 +31,13 @@ from plain_member import take_step
 from thinning import further
 from torchbft.features.screening.trainer.extension import ScreeningExtension
 from torchbft.features.screening.trainer.trial import Gain, TrialResult
+from torchbft.primitives.configuration import ACCEPT_VARIABLE
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.extensions import training_state
 from torchbft.pytorch.extensions.checked_indices import checking_indices
-from torchbft.pytorch.extensions.user_code import claim_package, is_script
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.loading import recent_batches
+from torchbft.pytorch.round.script.user_code import claim_package, is_script
 from torchbft.pytorch.solo import SoloNode, local_run
 
 INPUTS = torch.randn(96, 8, generator=torch.Generator().manual_seed(0))
@@ -48,6 +49,12 @@ RUN = local_run(training=TRAINING, data={"mode": "private"}, screening={})
 @pytest.fixture(autouse=True)
 def as_in_a_run_of_four(monkeypatch):
     monkeypatch.setattr(ScreeningExtension, "_expects_jobs", lambda self: True)
+
+
+@pytest.fixture
+def own_averages(monkeypatch):
+    """Let a member keep averages of its own steps, which judging must put back."""
+    monkeypatch.setenv(ACCEPT_VARIABLE, "average,unkept")
 
 
 def linear():
@@ -139,6 +146,7 @@ def train_eventfully(node):
 
 
 @pytest.mark.parametrize("small", [1 << 16, 1], ids=["small", "large"])
+@pytest.mark.usefixtures("own_averages")
 def test_a_loss_with_side_effects_judges_and_leaves_no_trace(small, monkeypatch):
     monkeypatch.setattr(training_state, "MAX_STATISTIC_VALUES", small)
     assert train_eventfully(node := JudgingNode(RUN)) == train_eventfully(SoloNode(RUN))
@@ -146,10 +154,23 @@ def test_a_loss_with_side_effects_judges_and_leaves_no_trace(small, monkeypatch)
     assert node.accuses_the_reversed_update()
 
 
+@pytest.mark.usefixtures("own_averages")
 def test_without_the_rollback_that_loss_fails_the_self_test_and_leaves_a_trace(monkeypatch):
     monkeypatch.setattr(training_state.TrainingState, "restore", lambda self: None)
     assert train_eventfully(node := JudgingNode(RUN)) != train_eventfully(SoloNode(RUN))
     assert node.causes == ["varies"]
+
+
+def test_judging_does_not_update_an_agreed_average():
+    model = linear()
+    average = MovingAverage(model)
+
+    def loss(model, batch):
+        average.update(model)
+        return mse(model, batch)
+
+    node, _ = judged_run(loss, model=model, keep={"average": average})
+    assert (average.updates, node.accuses_the_reversed_update()) == (12, True)
 
 
 class Slotted:
@@ -221,6 +242,7 @@ def test_a_frameworks_loss_does_not_make_its_package_the_scripts_own():
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+@pytest.mark.usefixtures("own_averages")
 def test_a_scripted_module_and_an_average_in_a_plain_dict_train_as_without_judging():
     def run(node):
         model = nn.Sequential(torch.jit.script(linear()))
