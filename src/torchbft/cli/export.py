@@ -65,6 +65,10 @@ def export(
     tuned: Annotated[
         bool, typer.Option("--tuned", help="Export what swarm.tune made of it. That is not signed.")
     ] = False,
+    average: Annotated[
+        str,
+        typer.Option(metavar="NAME", help="Export the moving average with this key in keep=."),
+    ] = "",
 ) -> None:
     """Export the trained model for PyTorch, transformers or peft.
 
@@ -94,6 +98,7 @@ def export(
     if number is None and not ledger.is_finished:
         raise _unfinished_error(ledger, choice)
     checkpoint, grounds = choice.choose(ledger)
+    _check_average(checkpoint, average, is_tuned=tuned)
     for reason in (*checkpoint.skipped, *ledger.model_warnings(checkpoint.state.round - 1)):
         print_status(f"warning: {reason}")
     folders = [checkpoint.folder] if name else member_directories(run_dir, checkpoint.run.run_id)
@@ -115,7 +120,9 @@ def export(
     with report_if_slow(f"writing {weights}"):
         every = [part for _, part in _parts(out, config)]
         models = {
-            path: ExportedModel(checkpoint, part, local, form.constants, every, own_tensors)
+            path: ExportedModel(
+                checkpoint, part, local, form.constants, every, own_tensors, average
+            )
             for path, part in targets.items()
         }
         check_complete(layout, models.values())
@@ -143,12 +150,14 @@ def export(
         "round": checkpoint.state.round,
         "root": None if own_tensors else root,
         "tuned_from": root if own_tensors else None,
+        "average": average or None,
         "final": checkpoint.is_final,
         "member": member_name(checkpoint.folder),
         "unchecked": unchecked,
     }
     last = checkpoint.state.round - 1
-    text = f"wrote {weights}: the model after round {last}, signed root {root}"
+    subject = f"the moving average {average!r}" if average else "the model"
+    text = f"wrote {weights}: {subject} after round {last}, signed root {root}"
     if own_tensors:
         text = f"wrote {weights}: a tuned model, which is NOT SIGNED. It began as root {root}"
     for path, part in targets.items() if directories or not config.files else ():
@@ -157,6 +166,8 @@ def export(
         text += f"\nload {what} with {usage.format(weights=str(path), folder=str(path.parent))}"
         if len(targets) > 1 and models[path].names.isdisjoint(checkpoint.state.layout.slices):
             text += " (frozen in this run)"
+    for other in () if average else checkpoint.state.averages:
+        text += f"\nfor the run's moving average of the weights, add --average {other}"
     print_result(result, as_json=as_json, text=text)
 
 
@@ -171,6 +182,21 @@ def _unfinished_error(ledger: SignedLedger, choice: RoundChoice) -> HaltError:
         hint=f"let it finish, or pass --round {number} for the {which} model so far",
         code="run-unfinished",
     )
+
+
+def _check_average(checkpoint: SignedCheckpoint, name: str, *, is_tuned: bool) -> None:
+    """Raise ConfigError unless the state has the average that was asked for, if any was."""
+    state = checkpoint.state
+    if name and is_tuned:
+        what = "a tuned model has no moving average"
+        raise ConfigError(what, code="no-such-average", hint="pass --average or --tuned, not both")
+    if name and name not in state.averages:
+        hint = f"let the members of a new run pass keep={{{name!r}: ema}} to join"
+        raise ConfigError(
+            f"the state after round {state.round - 1} has no moving average named {name!r}",
+            code="no-such-average",
+            hint=f"choose one of: {', '.join(state.averages)}" if state.averages else hint,
+        )
 
 
 def _local_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> dict[str, Tensor]:

@@ -50,6 +50,7 @@ class ExportedModel:
         constants: The constants that the config names.
         adapters: The configs of all adapters, whose tensors are not base weights.
         tuned: Tensors that take the place of agreed or local ones. The file then has no root.
+        average: The name of one of the state's moving averages, to take the model's place.
 
     Attributes:
         entries: The tensors by key, in the model's dtypes.
@@ -68,7 +69,10 @@ class ExportedModel:
         constants: Mapping[str, Tensor] = {},
         adapters: Iterable[ModelConfig] = (),
         tuned: Mapping[str, Tensor] = {},
+        average: str = "",
     ) -> None:
+        self._average = average
+        self._values = checkpoint.state.averaged(average) if average else checkpoint.state
         self._is_tuned = bool(tuned)
         self._checkpoint, self._root = checkpoint, checkpoint.state.root()
         self._config = config = config or PLAIN
@@ -112,7 +116,7 @@ class ExportedModel:
         return prompt[0].detach()
 
     def _entry(self, name: str) -> TensorEntry:
-        state = self._checkpoint.state
+        state = self._values
         spec = state.layout.specs[name]
         try:
             return TensorEntry(spec.torch_dtype, spec.shape, (state.value(name),))
@@ -157,6 +161,8 @@ class ExportedModel:
             "torchbft_run_id": self._checkpoint.run.run_id.hex(),
             "torchbft_tuned_from" if self._is_tuned else "torchbft_root": self._root.hex(),
         }
+        if self._average:
+            metadata["torchbft_average"] = self._average
 
         def fill(temporary: Path) -> None:
             with temporary.open("wb") as file:
