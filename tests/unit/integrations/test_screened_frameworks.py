@@ -8,10 +8,17 @@ from msgspec.structs import replace
 import framework_members as members
 import torchbft
 from judging_node import JudgingNode, MovingAverage, exactly
+from torchbft.primitives.configuration import ACCEPT_VARIABLE
 from torchbft.primitives.screening import Screening
 from torchbft.pytorch.solo import SoloNode
 
 FRAMEWORKS = ["trainer", "lightning"]
+
+
+@pytest.fixture(autouse=True)
+def own_average(monkeypatch):
+    """Let ``Counting`` average its own steps, which judging must put back."""
+    monkeypatch.setenv(ACCEPT_VARIABLE, "average")
 
 
 class Counting(members.Module):

@@ -13,6 +13,7 @@ from checks import raises
 from torchbft.node.replay_log import RoundInputs
 from torchbft.primitives.errors import HaltError, MisuseError, StorageError
 from torchbft.primitives.ids import PeerId, Round
+from torchbft.tensors.decays import MAX_DECAY_BYTES
 from torchbft.tensors.files.state_file import START_FILE
 from torchbft.tensors.state import AgreedState
 
@@ -225,7 +226,7 @@ def test_a_well_formed_payload_is_valid(started: Any) -> None:
         (lambda data: data + b"\0", ""),
         (lambda data: b"", ""),
         (lambda data: data[: len(data) // 2], ""),
-        (lambda data: data * 3, "oversized"),
+        (lambda data: data * 3 + bytes(MAX_DECAY_BYTES), "oversized"),
         (lambda data: b"\xff" * len(data), ""),
         (lambda data: data[:-8] + data[-4:], ""),
     ],
