@@ -494,6 +494,14 @@ class Format:
     # Version 8
 
     has_short_rounds = _addition(8, "[Short rounds](docs/protocol/waits.md#short-rounds)")
+    has_averages = Flag(
+        8,
+        (
+            "[A moving average of the weights](docs/protocol/outer-step.md#moving-averages) is",
+            "each member's own",
+            "part of the agreed state",
+        ),
+    )
     announces_size_limit = Flag(
         8,
         (
