@@ -100,6 +100,11 @@ def is_accepted(name: str) -> bool:
     return any(name == end or name.endswith((f": {end}", f".{end}")) for end in given)
 
 
+def accept_hint(*names: str) -> str:
+    """Return how a user opts out of the errors about these subjects."""
+    return f"set {ACCEPT_VARIABLE}={','.join(names)}"
+
+
 def describe_differences(own: Configuration, other: Entries, where: str, here: str = "here") -> str:
     """Name the settings that differ, with both values. ``where`` says who has ``other``.
 

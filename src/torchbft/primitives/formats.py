@@ -501,6 +501,15 @@ class Format:
             "also those of the round before, and a member sends what fits",
         ),
     )
+    requires_judging = Flag(
+        8,
+        (
+            "A script whose loss [cannot judge](docs/guides/screening.md"
+            "#when-a-member-cannot-judge)",
+            "a warning",
+            "an error",
+        ),
+    )
 
 
 @lru_cache(maxsize=16)  # bounded, because a version may come from an untrusted file

@@ -558,8 +558,9 @@ class LoopDriver:
     def _open_for_step(self) -> bool:
         is_open = self._open()
         if is_open:
-            self.cycle.script.before_batch(self.cycle.position.state.inner_step)
-            self.extensions.before_step()
+            with self.leaving_on_error():
+                self.cycle.script.before_batch(self.cycle.position.state.inner_step)
+                self.extensions.before_step()
         return is_open
 
     def _rounds(

@@ -451,9 +451,9 @@ class Swarm:
         """Judge the members' updates, for screening, credit or stake. Call it before the loop.
 
         Between rounds, the model is evaluated on a few random batches with other weights, and then
-        put back. A self-test after the first batch warns if that cannot work. In other runs only
-        ``tune`` uses it. In a job of several ranks, call it on all.
-        See ``docs/guides/screening.md``.
+        put back. In a screened run of four or more members, the loop raises after its first batch
+        if the loss is missing or cannot work. In other runs only ``tune`` uses it. In a job of
+        several ranks, call it on all. See ``docs/guides/screening.md``.
 
         Args:
             loss_fn: Takes the model and a batch, and returns the mean loss.

@@ -12,10 +12,11 @@ from torch import Tensor, nn
 from torchbft.features.scoring.trainer.backoff import Backoff
 from torchbft.features.scoring.trainer.probe import LossProbe
 from torchbft.features.scoring.trainer.self_test import Inability
-from torchbft.primitives.errors import StorageError
+from torchbft.primitives.configuration import accept_hint, is_accepted
+from torchbft.primitives.errors import MisuseError, StorageError
 from torchbft.primitives.printable import printable
 from torchbft.protocols.abstentions import AbstentionCause
-from torchbft.pytorch.data import check_indexable
+from torchbft.pytorch.data import Batch, check_indexable
 from torchbft.pytorch.extensions.base import (
     JoinedMember,
     LossMeasure,
@@ -26,6 +27,9 @@ from torchbft.pytorch.links.jobs import JobSteps, run_to_end
 from torchbft.pytorch.sharding.job_checks import is_sharded
 from torchbft.pytorch.sharding.ranks import Ranks
 
+JUDGING = "judging"
+"""The name under which a user accepts that a member does not judge."""
+
 
 class MeasuringExtension(TrainerExtension):
     """Answers jobs that measure losses: by declining them, until a loss passes the self-test.
@@ -35,7 +39,8 @@ class MeasuringExtension(TrainerExtension):
         probe: Runs them.
         without_loss: Begins the warning of a member that declines.
         consequence: Ends it.
-        holds_up_round: The round waits for the job, whose result is of no use afterwards.
+        holds_up_round: The round waits for the job, whose result is of no use afterwards. Such a
+            job protects the model, so a script that cannot answer it gets an error.
     """
 
     job_kind: ClassVar[str]
@@ -53,6 +58,11 @@ class MeasuringExtension(TrainerExtension):
     _tested_after = (False, False)
     """The loop's ``progress`` at that test. Before it has trained, its precision is unknown."""
     _cause: AbstentionCause | None = None
+    _has_judged = False
+    """Some self-test has passed."""
+    _has_had_job = False
+    _mistake = ""
+    """What the script has to correct. It is equal on all ranks."""
 
     def on_join(self, member: JoinedMember) -> None:
         """Register the job, on every rank."""
@@ -78,6 +88,7 @@ class MeasuringExtension(TrainerExtension):
 
     @contextmanager
     def _lending(self) -> Iterator[None]:
+        self._has_had_job = True
         self._prepare()
         if self._probe is not None:
             self._probe.before_job()
@@ -99,12 +110,32 @@ class MeasuringExtension(TrainerExtension):
         )
         self._loop.watch()
 
+    def before_batch(self, index: int, batch: Batch = None) -> None:
+        """See ``before_step``."""
+        self.before_step()
+
+    def before_step(self) -> None:
+        """Raise what the self-test has found. That may run in a job, whose errors end nothing."""
+        if self._mistake:
+            raise MisuseError(
+                f"{self.without_loss}, so a harmful update could pass",
+                where="swarm.score_with",
+                hint=f"{self._mistake}. If you trust every member, create the run with"
+                " --no-screening. To leave judging to the other members,"
+                f" {accept_hint(JUDGING)}",
+                code="cannot-judge",
+            )
+
     def close(self) -> None:
         """Stop observing."""
         self._loop.close()
 
     def _prepare(self) -> None:
         """Run the self-test, unless it has passed. Collective."""
+        self._test_if_due()
+        self._mistake = self._member.node.ranks.broadcast(self._mistake)
+
+    def _test_if_due(self) -> None:
         ranks = self._member.node.ranks
         self._is_alone = not all(ranks.gather(self._create is not None))
         if self._is_alone:
@@ -116,9 +147,32 @@ class MeasuringExtension(TrainerExtension):
             return
         self._probe = None
         self._tested_after = self._loop.progress
-        self._report(self._self_test(ranks))
+        inability = self._self_test(ranks)
+        if inability is None:
+            self._has_judged = True
+        elif self._must_judge() and self._is_mistake(inability.cause):
+            self._mistake = printable(inability.describe())
+        self._report(inability)
         if self._cause == "varies":
             self._varying.note_failure()
+
+    def _must_judge(self) -> bool:
+        """Guests and light members may not be judges, so they need a loss only once asked."""
+        run = self._run
+        is_screened = self.holds_up_round and run.contributor_faults.f > 0
+        is_validator = any(member.name == self._member.name for member in run.validators)
+        is_judge = is_validator or self._has_had_job
+        return is_screened and is_judge and run.format.requires_judging and not is_accepted(JUDGING)
+
+    def _is_mistake(self, cause: AbstentionCause) -> bool:
+        """Return whether only the script can be the cause, and neither an attacker nor chance."""
+        if cause == "no-loss":
+            return True
+        if self._has_judged or not self._loop.has_trained:
+            return False
+        # After round 0, the weights on which a loss fails may be an attacker's work.
+        is_initial = self._member.current_round() == 0
+        return cause == "no-data" or (is_initial and cause in ("raises", "varies"))
 
     def _self_test(self, ranks: Ranks) -> Inability | None:
         if self._create is None or (self._is_alone and self._is_sharded):
@@ -159,7 +213,7 @@ class MeasuringExtension(TrainerExtension):
             return
         self._cause = cause
         self._member.node.link.announce_judging(cause)
-        if inability is not None:
+        if inability is not None and not self._mistake:
             text = f"{self.without_loss}, because {inability.describe()}. {self.consequence}"
             self._member.warn(printable(text))
 
