@@ -29,6 +29,11 @@ def other_values(own: StateLayout, other: StateLayout) -> list[TensorSpec]:
     return [x for x in own.all_tensors if not own.is_initial(x, digests.get(x.name, b""))]
 
 
+def is_vector(spec: TensorSpec) -> bool:
+    """Return whether a tensor is a scalar or a vector, perhaps shaped for broadcasting."""
+    return sum(size > 1 for size in spec.shape) <= 1
+
+
 def site_constants(own: StateLayout, differing: Sequence[TensorSpec]) -> list[str]:
     """Return those of the differing tensors that a site may have fitted to its own data.
 
@@ -41,7 +46,7 @@ def site_constants(own: StateLayout, differing: Sequence[TensorSpec]) -> list[st
     pooled |= {layer + statistic for layer in layers for statistic in _STATISTICS}
     buffers = [spec for spec in differing if spec.kind != "parameter"]
     fixed = [spec for spec in buffers if spec.name not in pooled]
-    has_vector = any(sum(size > 1 for size in spec.shape) <= 1 for spec in fixed)
+    has_vector = any(map(is_vector, fixed))
     has_same_weights = len(buffers) == len(differing)
     return [spec.name for spec in fixed] if has_vector or has_same_weights else []
 
@@ -76,14 +81,14 @@ def model_difference(
     what = f"the initial values of {' and of '.join(groups)} are not the same {here} and {there}"
     if constants := site_constants(own, differing):
         cause = f"{SEED_HINT}. If the buffers still differ," if weights else "the weights agree, so"
-        hint = f"{cause} these are each site's own constants. {_keep_hint(constants)}"
+        hint = f"{cause} these are each site's own constants. {keep_hint(constants)}"
         return ConfigError(what, hint=hint, code="initial-weights-mismatch")
     if frozen := [name for name in weights if name not in own.slices]:
         hint = f"frozen tensors are not adopted ({_listed(frozen)}), so {SEED_HINT}"
         if len(weights) <= NAMED_TENSORS:
-            hint += f". They may be each site's own constants instead. {_keep_hint(frozen)}"
+            hint += f". They may be each site's own constants instead. {keep_hint(frozen)}"
         return ConfigError(what, hint=hint, code="frozen-tensor-mismatch")
-    hint = SEED_HINT if weights else f"pass no data before join. {_keep_hint(buffers)}"
+    hint = SEED_HINT if weights else f"pass no data before join. {keep_hint(buffers)}"
     return ConfigError(what, hint=hint, code="initial-weights-mismatch")
 
 
@@ -105,7 +110,8 @@ def _listed(names: Sequence[str]) -> str:
     return first_few((name[:80] for name in names), NAMED_TENSORS)
 
 
-def _keep_hint(names: Sequence[str]) -> str:
+def keep_hint(names: Sequence[str]) -> str:
+    """Return the options with which each site keeps its own version of these tensors."""
     patterns = local_patterns(names[: 2 * NAMED_TENSORS])
     options = shlex.join(word for pattern in patterns for word in ("--local", pattern))
     more = ", and likewise for the others" if len(patterns) < len(names) else ""

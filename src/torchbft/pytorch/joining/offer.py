@@ -15,6 +15,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import part_of
 from torchbft.pytorch.joining.inventory import ModelInventory
 from torchbft.pytorch.joining.model_checks import check_model
+from torchbft.pytorch.joining.pinned_constants import check_pinned_constants
 from torchbft.pytorch.joining.start_state import materialize_, offered_state
 from torchbft.pytorch.round.optimizers.kept_state import follows_optimizers
 from torchbft.pytorch.round.step_hooks import StepHooks
@@ -89,3 +90,11 @@ def offer_model(
     if isinstance(state, StateShard) and directory and not (directory / START_FILE).exists():
         warn("fetching the pinned weights; a member that has them must be online")
     return state
+
+
+def check_agreed(model: nn.Module, state: AgreedState, run: RunSpec, ranks: Ranks) -> None:
+    """Raise ConfigError if the node's state must not be loaded into a model. Collective."""
+    # A continued run pins what its parent has trained, which no script builds by itself.
+    if run.task.weights and not run.parent:
+        inventory = ModelInventory.of(model)
+        ranks.lead(lambda: check_pinned_constants(inventory, state))
