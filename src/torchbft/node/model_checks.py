@@ -5,12 +5,17 @@ from __future__ import annotations
 from pathlib import Path
 
 from torchbft.node.start_rounding import differs_only_by_rounding, is_same_constant
+from torchbft.primitives.configuration import accept_hint, is_accepted
 from torchbft.primitives.errors import ConfigError, HaltError
 from torchbft.primitives.printable import printable
 from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.layout import StateLayout, shape_differences
 from torchbft.tensors.model_difference import is_adoptable, model_difference, other_values
 from torchbft.tensors.state import AgreedState, is_start_state
+from torchbft.tensors.trained_weights import trained_matrix
+
+WEIGHTS = "weights"
+"""The name under which a user accepts that a member's pretrained weights are replaced."""
 
 
 def check_architecture(agreed: StateLayout, own: StateLayout) -> None:
@@ -59,6 +64,14 @@ def check_proposed_start(fetched: AgreedState, own: AgreedState, rule: Rule, hol
     if not is_adoptable(own.layout, fetched.layout, alike):
         error = model_difference(own.layout, fetched.layout, f"at {holders}")
         raise HaltError(error.what, hint=error.hint, code=error.code)
+    if not is_accepted(WEIGHTS) and (name := trained_matrix(own, fetched)):
+        raise HaltError(
+            f"{model_difference(own.layout, fetched.layout, f'at {holders}').what}, and this"
+            f" member's {name[:80]!r} looks pretrained, which would be lost",
+            hint="load the same saved weights at every member, or use one seed if they are random."
+            f" To train from the other members' weights, {accept_hint(WEIGHTS)}",
+            code="initial-weights-mismatch",
+        )
     if not is_start_state(fetched, rule):
         raise HaltError(
             "the other members' start state holds more than weights, such as outer momentum",

@@ -1,6 +1,7 @@
 """Different initial weights do not end a run, with real nodes and real training loops."""
 
 import threading
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -200,3 +201,36 @@ def test_other_frozen_tensors_are_not_adopted(tmp_path, monkeypatch, caplog):
 def test_a_run_of_version_5_still_halts(tmp_path, monkeypatch):
     members = Members(tmp_path, monkeypatch, 2, version=5, timing=replace(PATIENT, root_floor=1.0))
     assert members.run(1, 2) == {"halted"}
+
+
+@pytest.mark.parametrize(
+    ("own_steps", "other_steps", "accepted", "is_adopted"),
+    [
+        (0, 0, "", True),
+        (0, 60, "", True),
+        (60, 0, "", False),
+        (60, 60, "", False),
+        (60, 60, "weights", True),
+    ],
+)
+def test_pretrained_weights_are_not_replaced(
+    own_steps, other_steps, accepted, is_adopted, tmp_path, monkeypatch
+):
+    def state(seed, steps):
+        torch.manual_seed(seed)
+        model = nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 4))
+        optimizer = torch.optim.Adam(model.parameters(), 0.01)
+        for x in torch.randn(steps, 32, 32):
+            optimizer.zero_grad()
+            nn.functional.cross_entropy(model(x), x[:, :4].argmax(1)).backward()
+            optimizer.step()
+        return AgreedState.initial(model, rule=pipeline.rule, version=run.version)
+
+    monkeypatch.setenv("TORCHBFT_ACCEPT_DIFFERENCES", accepted)
+    run = local_run(2)
+    pipeline = UpdatePipeline.from_run(run)
+    store = ModelStore(run, pipeline, tmp_path, None)
+    store.attach(own := state(1, own_steps), is_pending=True)
+    with nullcontext() if is_adopted else raises(HaltError, "initial-weights-mismatch"):
+        store.adopt(other := state(2, other_steps))
+    assert store.current().root() == (other if is_adopted else own).root()
