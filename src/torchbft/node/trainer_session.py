@@ -94,7 +94,13 @@ class TrainerSession:
         """Let the trainer know how the others differ. Light members cannot outvote a committee."""
         state = self._node.state
         jury = panel_of(state, state.current)
-        self._differences.inform(self._port, {*jury.members} - {self._node.me}, jury.f)
+        others = {*jury.members} - {self._node.me}
+        if not self._port.has_closed_round and (
+            error := self._fingerprints.data_error(others, jury.f)
+        ):
+            self._port.dismiss(error)
+        else:
+            self._differences.inform(self._port, others, jury.f)
 
     def _plan(self, number: int, assignment: Assignment) -> TrainingAssignment:
         run = self._node.run
@@ -146,6 +152,7 @@ class TrainerSession:
                 node.effects.feed(rounds.StopRequested())
             case ipc.DataDigest():
                 self._fingerprints.announce("data", message.digest)
+                self.report_differences()
             case ipc.TrainerSetup():
                 self._fingerprints.announce_setup(message.prints)
             case ipc.ListsChanged():

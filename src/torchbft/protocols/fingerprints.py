@@ -1,7 +1,8 @@
 """Compare fingerprints of what members must have in common, such as the model and the data.
 
-They are not on the ledger and prove nothing. A mismatch produces a warning. A member of an audited
-plain loop also stops if more than f members differ from it, so f Byzantine ones cannot stop it.
+They are not on the ledger and prove nothing. A mismatch produces a warning. A member stops if more
+than f members differ from it in the dataset, or in the setup of an audited plain loop. So f
+Byzantine ones cannot stop it.
 """
 
 from __future__ import annotations
@@ -12,11 +13,15 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Literal, get_args
 
+from torchbft.primitives.configuration import accept_hint
 from torchbft.primitives.errors import ConfigError
 
 Subject = Literal["model", "data", "generator", "rates", "step", "source"]
 SUBJECTS: tuple[Subject, ...] = get_args(Subject)
 """A difference in one of them can explain those in the later ones. ``source`` only ever warns."""
+
+DATASET = "dataset"
+"""The name under which a user accepts that a member's assigned dataset differs."""
 
 Setups = Mapping[str, Mapping[Subject, bytes]]
 """Each member's fingerprints."""
@@ -79,6 +84,20 @@ def mismatch_warning(
     problem = _problem(subject, others, digests.keys() - others)
     own = "" if subject == "step" else f" (digest {digests[me].hex()[:12]} at {me})"
     return f"{problem}{own}: {_TEXT[subject][1]}"
+
+
+def odd_data_error(
+    me: str, digests: Mapping[str, bytes], others: Collection[str], f: int
+) -> ConfigError | None:
+    """Return an error if more than f of ``others``, and half of all members, have other data."""
+    differing = _others("data", me, digests, 0.0).intersection(others)
+    if len(differing) <= f or 2 * len(differing) <= len(others):
+        return None
+    return ConfigError(
+        _problem("data", [me], differing),
+        hint=f"{_TEXT['data'][1]}. If they differ only by rounding, {accept_hint(DATASET)}",
+        code="dataset-differs",
+    )
 
 
 def mismatch_warnings(me: str, setups: Setups, tolerance: float) -> dict[Subject, str]:

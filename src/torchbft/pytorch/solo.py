@@ -30,7 +30,7 @@ from torchbft.primitives.runspec import (
     new_member,
 )
 from torchbft.primitives.site_metrics import CountedSites, RoundMetrics, SiteReport, add_record
-from torchbft.protocols.fingerprints import mismatch_warning
+from torchbft.protocols.fingerprints import mismatch_warning, odd_data_error
 from torchbft.protocols.round.roles.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import permutation, round_samples
 from torchbft.pytorch.links.base import NodeLink, RoundOutcome, RoundStart, RunOver
@@ -322,6 +322,9 @@ class LocalSwarm:
             return round in self._outcomes or self._is_stopped()
 
         self._wait(is_over)
+        others = {*self.peers} - {peer}
+        if error := odd_data_error(peer, self._data_digests, others, self.run.contributor_faults.f):
+            raise error
         return self._outcomes[round][peer] if round in self._outcomes else self._finished()
 
     def announced(self, peer: PeerId, digest: bytes) -> None:

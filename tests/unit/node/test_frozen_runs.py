@@ -1,7 +1,6 @@
 """Frozen tensors, fingerprints and shared memory, with real nodes and real training loops."""
 
 import threading
-from contextlib import suppress
 
 import msgspec
 import pytest
@@ -14,6 +13,7 @@ import torchbft
 from node_swarm import LocalSwarm, run_swarm
 from torchbft.errors import UnfinishedError
 from torchbft.node import shutdown
+from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES
 from torchbft.primitives.runspec import Data, Task, dump_run
 from torchbft.pytorch.joining.start_state import initial_state
@@ -46,7 +46,7 @@ class FrozenRun:
         (directory / "run.toml").write_text(dump_run(run))
         self.models = {name: build() for name in self.swarm.names}
         self.samples = dict.fromkeys(self.swarm.names, SAMPLES)
-        self.sessions, self.done = {}, set()
+        self.sessions, self.done, self.codes = {}, set(), {}
         monkeypatch.setattr(node_swarm, "Trainee", self._trainer)
         monkeypatch.setattr(shutdown, "LINGER_SECONDS", 60.0)
 
@@ -58,12 +58,14 @@ class FrozenRun:
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         swarm = torchbft.join(self.swarm.run, model, optimizer, link=ProcessLink(endpoint))
         self.sessions[name] = swarm
-        with suppress(UnfinishedError):  # the tests read ``over``
+        try:
             for (x,) in swarm.batches(TensorDataset(self.samples[name])):
                 model[0].requires_grad_(swarm.round >= 2)
                 optimizer.zero_grad()
                 (model(x) - 1).square().mean().backward()
                 optimizer.step()
+        except (UnfinishedError, ConfigError) as error:
+            self.codes[name] = error.code
         self.done.add(name)
 
     def run(self, *groups):
@@ -139,9 +141,12 @@ def test_frozen_weights_that_differ_by_rounding_are_replaced(tmp_path, monkeypat
 
 
 @pytest.mark.parametrize("differs", [True, pytest.param(False, marks=pytest.mark.slow)])
-def test_a_member_with_different_data_is_reported(tmp_path, monkeypatch, caplog, differs):
-    members = FrozenRun(tmp_path, monkeypatch)
+def test_only_the_member_with_different_data_stops(tmp_path, monkeypatch, caplog, differs):
+    timing = node_swarm.TIMING if differs else node_swarm.PATIENT
+    members = FrozenRun(tmp_path, monkeypatch, timing)
     members.samples[C] = SAMPLES + differs
     members.run()
+    assert members.sessions[A].over.status == "finished"
+    assert members.codes == ({C: "dataset-differs"} if differs else {})
     assert (f"the dataset of {C} differs" in caplog.text) == differs
     assert "initial model" not in caplog.text

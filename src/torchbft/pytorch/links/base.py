@@ -232,7 +232,8 @@ class NodeLink:
     def announce_data(self, digest: bytes) -> None:
         """Publish a 32-byte digest of the assigned dataset.
 
-        Each member's trainer logs a warning that names the members whose digest differs.
+        If this member is the odd one, the wait after its first update raises ``ConfigError``. The
+        others log a warning. See ``protocols.fingerprints``.
         """
 
     def announce_setup(self, fingerprints: Mapping[str, bytes]) -> None:

@@ -1,6 +1,6 @@
 """A quick digest of a dataset's content, with which members notice that their datasets differ.
 
-It only leads to a warning, so it errs towards calling datasets equal: it reads a fixed subset of
+A difference stops a member, so it errs towards calling datasets equal: it reads a fixed subset of
 the samples, and leaves out whatever is random, local to a machine or of an unknown type. The exact
 digest that a run file can pin is ``data.dataset_digest``.
 """

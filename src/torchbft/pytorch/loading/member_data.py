@@ -10,8 +10,10 @@ from typing import Any, cast
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from torchbft.primitives.configuration import is_accepted
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec
+from torchbft.protocols.fingerprints import DATASET
 from torchbft.pytorch.data import (
     Batch,
     Feed,
@@ -134,7 +136,7 @@ class MemberData:
         node = self._cycle.node
         check_dataset(dataset, samples=data.samples, digest=data.digest)
         compared = not data.digest and self._run.format.compares_digests and self._share[0] == 0
-        if compared and (digest := content_digest(dataset)):
+        if compared and not is_accepted(DATASET) and (digest := content_digest(dataset)):
             node.link.announce_data(digest)
         return feed
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -15,7 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import small_runs
 from checks import raises
 from plain_member import Member
-from torchbft.primitives.errors import MisuseError
+from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.links.base import NodeLink, RoundOutcome, RunOver
 from torchbft.pytorch.solo import LocalSwarm, SoloNode
@@ -156,17 +157,21 @@ def test_a_member_with_nan_abstains_and_counts_again(
     assert ["peer-02 abstains" in message for message in caplog.messages] == [True]
 
 
-@pytest.mark.parametrize("differs", [False, True])
-def test_members_learn_whose_data_differs(
-    points: TensorDataset, caplog: pytest.LogCaptureFixture, differs: bool
-) -> None:
+@pytest.mark.parametrize(
+    ("odd", "accepted", "stopped"),
+    [("", "", ""), ("1", "", "1"), ("12", "", "0123"), ("1", "dataset", "")],
+)
+def test_a_member_stops_if_most_have_other_data(points, monkeypatch, odd, accepted, stopped):
+    monkeypatch.setenv("TORCHBFT_ACCEPT_DIFFERENCES", accepted)
     x, y = points.tensors
-    other = TensorDataset(x, (y + differs) % 3)
-    together(
-        LocalSwarm(run_of(4, rounds=1)),
-        lambda m: m.run_batches(other if m.name == "peer-01" else points),
-    )
-    assert caplog.text.count("dataset of peer-01 differs") == 3 * differs
+    other = TensorDataset(x, (y + 1) % 3)
+
+    def script(member: Member) -> None:
+        number = member.name[-1]
+        with raises(ConfigError, "dataset-differs") if number in stopped else nullcontext():
+            member.run_batches(other if number in odd else points)
+
+    together(LocalSwarm(run_of(4, rounds=1)), script)
 
 
 @pytest.mark.parametrize(
