@@ -1,6 +1,7 @@
 """A plain loop for ``test_gossip.py``, run in a trainer process that the test has forked."""
 
 import json
+import os
 
 import torch
 from torch import nn
@@ -19,7 +20,9 @@ def train(run, name, sock, train_set, out):
     model[0].requires_grad_(False)
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.3)
     swarm = torchbft.join(run, model, optimizer, link=ProcessLink(IpcEndpoint(sock)), name=name)
-    if name != "peer-4":
+    if name == "peer-4":
+        os.environ["TORCHBFT_ACCEPT_DIFFERENCES"] = "judging"
+    else:
         swarm.score_with(
             lambda m, batch: nn.functional.cross_entropy(m(batch[0]), batch[1]), train_set
         )

@@ -18,6 +18,7 @@ def main(run_file: str, name: str) -> None:
     model = torch.nn.Sequential(torch.nn.Linear(64, 16), torch.nn.ReLU(), torch.nn.Linear(16, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     swarm = torchbft.join(run_file, model, optimizer, name=name)
+    swarm.score_with(lambda model, batch: cross_entropy(model(batch[0]), batch[1]))
     start = [each.sum().item() for each in model.parameters()]
     swarm.keep_best("score")
     sums = []

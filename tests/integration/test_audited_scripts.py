@@ -112,6 +112,7 @@ def train_loop(name, layout="", rate=0.01):
     group = dist.group.WORLD if layout else None
     swarm = torchbft.join("run.toml", model, optimizer, scheduler, name=name, process_group=group)
     swarm.audit_with(train_step, data)
+    swarm.score_with(lambda model, batch: nn.functional.cross_entropy(model(batch[0]), batch[1]))
     for batch in swarm.batches(data):
         train_step(model, optimizer, batch)
         scheduler.step()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import resource
 import socket
 import statistics
@@ -31,6 +32,7 @@ from torchbft.local.swarm import (
 )
 from torchbft.node.ipc import IpcEndpoint
 from torchbft.node.launch import run_node
+from torchbft.primitives.configuration import ACCEPT_VARIABLE
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Data, Task, Timing, dump_run
 from torchbft.primitives.telemetry import PhaseTimed, RoundEnded, read_trace
@@ -118,6 +120,7 @@ def train_asleep(
     A round moves the weights by a direction that all members share, plus noise of their own, as
     that many steps of SGD would. The time for that counts as compute.
     """
+    os.environ[ACCEPT_VARIABLE] = "judging"  # these steps have no loss
     model = nn.ParameterList([torch.zeros(work.parameters)])
     signal_D, noise_D = (
         torch.randn(work.parameters, generator=torch.Generator().manual_seed(seed))

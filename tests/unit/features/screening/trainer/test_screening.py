@@ -588,9 +588,10 @@ def test_the_script_learns_what_screening_has_dropped(harmful, accepted, warning
 
 
 @pytest.mark.slow
-def test_a_local_swarm_screens(caplog):
+def test_a_local_swarm_screens(caplog, monkeypatch):
     nodes, screened = train_in_threads("peer-01", screening={})
     assert nodes.screening.latest.dropped == ("peer-01",)
+    monkeypatch.setenv("TORCHBFT_ACCEPT_DIFFERENCES", "judging")
     _, plain = train_in_threads("peer-01", judging=False, screening={})
     assert (screened - 1).norm() < (plain - 1).norm()
     assert caplog.text.count("runs without screening") == 1
