@@ -31,7 +31,7 @@ from torchbft.pytorch.extensions.base import (
 from torchbft.pytorch.extensions.observed_loop import DataChoice, ObservedLoop
 from torchbft.pytorch.joining import notebooks
 from torchbft.pytorch.joining.meanings import save_found_lists
-from torchbft.pytorch.joining.offer import check_run, offer_model
+from torchbft.pytorch.joining.offer import check_agreed, check_run, offer_model
 from torchbft.pytorch.judging import is_judging
 from torchbft.pytorch.links import connect
 from torchbft.pytorch.links.base import NodeLink, TrainerHook
@@ -185,6 +185,7 @@ class LoopDriver:
             with self.notices.waiting():
                 state = node.start(initial)
             del initial  # it may be a copy of the whole model
+            check_agreed(self.model, state, run, ranks)
             self.work.feedback.restore()  # only now, since the node has locked the directory
 
             bar = ProgressBar(run.training.rounds, options.progress if is_first else False)
@@ -384,8 +385,9 @@ class LoopDriver:
         if loss is not None:
             self.record(loss)
         self.observed.end_batch()
-        if self.cycle.script.end_batch():
-            return True
+        with self.leaving_on_error():
+            if self.cycle.script.end_batch():
+                return True
         accumulate = self.run.training.accumulate
         if self.checks_step_count and self._batches_left() <= accumulate:
             cycle.script.steps.end_round(cycle.position.round_batches, accumulate)
@@ -559,7 +561,7 @@ class LoopDriver:
         is_open = self._open()
         if is_open:
             with self.leaving_on_error():
-                self.cycle.script.before_batch(self.cycle.position.state.inner_step)
+                self.cycle.script.before_batch()
                 self.extensions.before_step()
         return is_open
 
@@ -583,7 +585,7 @@ class LoopDriver:
                 for batch in read():
                     self.observed.note_batch(batch, cycle.position.ledger_round)
                     hooks.observer = guard
-                    cycle.script.before_batch(cycle.position.state.inner_step)
+                    cycle.script.before_batch()
                     self.extensions.before_batch(self.batch_index, batch)
                     yield hooked_batch(batch, self._hook)
                     self._count_batch(guard)

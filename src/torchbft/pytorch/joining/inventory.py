@@ -19,7 +19,6 @@ class ModelInventory:
         modules: Each module once.
         parameters: Each parameter once.
         buffers: The persistent buffers.
-        local_buffers: The other buffers, which members do not agree on.
         shared: The tensors that members agree on, under all of their names in the agreed state.
     """
 
@@ -27,7 +26,6 @@ class ModelInventory:
     modules: dict[str, nn.Module]
     parameters: dict[str, nn.Parameter]
     buffers: dict[str, Tensor]
-    local_buffers: dict[str, Tensor]
     shared: dict[str, Tensor]
 
     @staticmethod
@@ -36,14 +34,12 @@ class ModelInventory:
         shared = named_tensors(model)  # first, since it makes FSDP2 show its shards
         modules = dict(model.named_modules())
         buffers: dict[str, Tensor] = {}
-        local_buffers: dict[str, Tensor] = {}
         for prefix, module in modules.items():
             for name, buffer in module.named_buffers(recurse=False):
-                is_local = name in module._non_persistent_buffers_set
-                kind = local_buffers if is_local else buffers
-                kind[f"{prefix}.{name}".lstrip(".")] = buffer
+                if name not in module._non_persistent_buffers_set:
+                    buffers[f"{prefix}.{name}".lstrip(".")] = buffer
         parameters = dict(model.named_parameters())
-        return ModelInventory(model, modules, parameters, buffers, local_buffers, shared)
+        return ModelInventory(model, modules, parameters, buffers, shared)
 
     @property
     def is_sharded(self) -> bool:

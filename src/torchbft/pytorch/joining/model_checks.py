@@ -1,7 +1,7 @@
 """Check at ``join`` that members can agree on a model's state, and report what they will not share.
 
 Members agree on dense parameters and persistent buffers. State that makes a run impossible raises
-an error. State that trains, but stays different at each member, is logged as a warning.
+an error. ``round/script/unshared.py`` watches the state that stays at each member.
 """
 
 from __future__ import annotations
@@ -26,13 +26,11 @@ from torchbft.pytorch.round.optimizers.weight_copies import (
     has_modes,
     is_in_train_mode,
 )
+from torchbft.pytorch.round.script.unshared import extra_state
 from torchbft.pytorch.round.step_hooks import Stage, StepHooks
 from torchbft.tensors.dtensors import local_values
 from torchbft.tensors.layout import FLOAT_DTYPES, INT_DTYPES
-from torchbft.tensors.quantized import is_packed, keep_layout_, plain_parts
-
-MAX_WATCHED_VALUES = 1 << 16
-"""Larger non-persistent buffers are masks and lookup tables, which are not worth a copy."""
+from torchbft.tensors.quantized import keep_layout_, plain_parts
 
 _SUPPORTED_DTYPES = {*FLOAT_DTYPES.values(), *INT_DTYPES.values()}
 _IF_CONSTANT = "a buffer that never changes can be registered with persistent=False"
@@ -51,8 +49,8 @@ def check_model(
 ) -> None:
     """Check the state of a model, its optimizers and its schedulers, without copying the model.
 
-    Two problems only show during training: a non-persistent buffer that changes, and a param
-    group that is added with parameters from outside the model. An optimizer hook reports those.
+    A param group that is added with parameters from outside the model only shows during training.
+    An optimizer hook raises for that.
 
     Args:
         inventory: The model that the members agree on.
@@ -73,14 +71,7 @@ def check_model(
     keep_layout_(model)
     _check_interfaces(optimizers, schedulers)
     mirrors = find_mirrors(model, optimizers) if is_followed else {}
-    if foreign := _foreign_parameters(inventory.parameters.values(), optimizers, mirrors):
-        raise ConfigError(
-            f"the optimizer steps {foreign} parameters that are not in the model",
-            where="join",
-            hint="put all modules that train into one nn.ModuleDict; parameters that a member keeps"
-            " to itself need a separate optimizer that is not passed to join",
-            code="foreign-parameters",
-        )
+    _check_owned(inventory.parameters.values(), optimizers, mirrors)
     if has_values:
         _check_values(tensors)
     of_optimizers = _optimizer_warnings(optimizers, schedulers, is_followed=is_followed)
@@ -88,7 +79,7 @@ def check_model(
         _log.warning("%s", warning)
     if hooks is None:
         return
-    watch = _TrainingWatch(inventory, optimizers, mirrors)
+    watch = _GroupWatch(model, optimizers, mirrors)
     for optimizer in optimizers:
         if (target := hookable(optimizer)) is not None:
             hooks.after_step(Stage.MODEL_CHECKS, target, watch.after_step)
@@ -195,47 +186,34 @@ def _require(value: object, role: str, attributes: Sequence[str]) -> None:
         )
 
 
-def _foreign_parameters(
+def _check_owned(
     parameters: Iterable[Tensor], optimizers: Sequence[Optimizer], mirrors: Collection[Tensor]
-) -> int:
+) -> None:
     owned = {id(parameter) for parameter in (*parameters, *mirrors)}
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
-    return sum(id(parameter) not in owned for group in groups for parameter in group["params"])
+    if foreign := sum(id(x) not in owned for group in groups for x in group["params"]):
+        raise ConfigError(
+            f"the optimizer steps {foreign} parameters that are not in the model",
+            where="join",
+            hint="put all modules that train into one nn.ModuleDict before join, frozen until they"
+            " are needed; parameters that a member keeps to itself need a separate optimizer that"
+            " is not passed to join",
+            code="foreign-parameters",
+        )
 
 
 def _model_warnings(inventory: ModelInventory) -> Iterator[str]:
-    if extra := list(_extra_state(inventory)):
+    if extra := [name for name, _ in extra_state(inventory.model)]:
         yield (
-            f"extra state is not agreed between members or restored after a restart:"
-            f" {first_few(map(repr, extra))}. Keep values that change during training in buffers"
-            " (register_buffer)"
+            f"extra state is not part of the agreed model or of its export:"
+            f" {first_few(map(repr, extra))}. Load the export with strict=False"
         )
-    local = [name for name in inventory.local_buffers if _is_statistic(name)]
-    if local:
-        yield _local_buffers_warning(local)
     if wide := [name for name, p in inventory.parameters.items() if p.dtype == torch.float64]:
         yield (
             f"float64 parameters are rounded to float32 when members agree on them:"
             f" {first_few(map(repr, wide))}. Call model.float() to train in the precision that"
             " is kept"
         )
-
-
-def _extra_state(inventory: ModelInventory) -> Iterator[str]:
-    """The keys of the model's ``state_dict`` that are neither parameters nor buffers."""
-    for prefix, module in inventory.modules.items():
-        own = dict(module.named_parameters(recurse=False))
-        if is_packed(own.get("weight")):  # its scales never change
-            continue
-        kind = type(module)
-        saved: dict[str, Any] = {}
-        if kind.get_extra_state is not nn.Module.get_extra_state:
-            saved["_extra_state"] = None
-        elif kind._save_to_state_dict is not nn.Module._save_to_state_dict:
-            module._save_to_state_dict(saved, "", True)
-        for key in saved:
-            if key not in module._parameters and key not in module._buffers:
-                yield f"{prefix}.{key}".lstrip(".")
 
 
 def _optimizer_warnings(
@@ -259,66 +237,21 @@ def _optimizer_warnings(
         )
 
 
-def _is_statistic(name: str) -> bool:
-    return name.rpartition(".")[2].startswith("running_")
-
-
-def _local_buffers_warning(names: Sequence[str]) -> str:
-    return (
-        f"non-persistent buffers change during training, but are not agreed between members or"
-        f" restored after a restart: {first_few(map(repr, names))}. Register them with"
-        " persistent=True unless they are caches"
-    )
-
-
-class _TrainingWatch:
-    """Reports local state that only shows once the optimizer steps."""
+class _GroupWatch:
+    """Rejects a param group that is added with parameters from outside the model."""
 
     def __init__(
-        self,
-        inventory: ModelInventory,
-        optimizers: Sequence[Optimizer],
-        mirrors: Collection[Tensor],
+        self, model: nn.Module, optimizers: Sequence[Optimizer], mirrors: Collection[Tensor]
     ) -> None:
-        self._model = inventory.model
+        self._model = model
         self._optimizers = optimizers
         self._mirrors = mirrors
         self._groups = self._count_groups()
-        self._buffers = {
-            name: buffer.detach().clone()
-            for name, buffer in inventory.local_buffers.items()
-            if not (is_lazy(buffer) or buffer.is_meta or _is_statistic(name))
-            and buffer.layout == torch.strided
-            and buffer.numel() <= MAX_WATCHED_VALUES
-        }
 
     def after_step(self, *_: Any) -> None:
-        if self._buffers:
-            before, self._buffers = self._buffers, {}
-            changed = [name for name, old in before.items() if _has_changed(old, self._find(name))]
-            if changed:
-                _log.warning("%s", _local_buffers_warning(changed))
         if (groups := self._count_groups()) != self._groups:
+            _check_owned(self._model.parameters(), self._optimizers, self._mirrors)
             self._groups = groups
-            parameters = self._model.parameters()
-            if foreign := _foreign_parameters(parameters, self._optimizers, self._mirrors):
-                _log.warning(
-                    "a new param group has %d parameters that are not in the model, so members do"
-                    " not agree on them. Add them to the model before join, frozen until needed",
-                    foreign,
-                )
-
-    def _find(self, name: str) -> Tensor | None:
-        """Look a buffer up again, since it or its module may have been replaced."""
-        try:
-            return self._model.get_buffer(name)
-        except AttributeError:
-            return None
 
     def _count_groups(self) -> int:
         return sum(len(optimizer.param_groups) for optimizer in self._optimizers)
-
-
-def _has_changed(before: Tensor, now: Tensor | None) -> bool:
-    """A buffer that was resized is a cache, and one that was cast or moved is unchanged."""
-    return now is not None and before.shape == now.shape and not torch.equal(before.to(now), now)

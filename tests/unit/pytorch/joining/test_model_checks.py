@@ -109,7 +109,6 @@ class WithCustomEntry(nn.Linear):
 REPORTED: dict[str, Callable[[], nn.Module]] = {
     "'0._extra_state'": lambda: WithExtraState(6, 3),
     "'0.scale'": lambda: WithCustomEntry(6, 3),
-    "'0.running_mean'": lambda: with_buffer(torch.zeros(3), "running_mean", persistent=False),
     "float64": lambda: nn.Linear(6, 3).double(),
 }
 
@@ -124,20 +123,7 @@ def test_state_that_stays_local_is_reported_by_name(
     assert named in warning
 
 
-def test_a_non_persistent_buffer_that_training_changes_is_reported_once(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    model = with_buffer(torch.zeros(3), "average", persistent=False)
-    optimizer = sgd(model)
-    check_model(ModelInventory.of(model), [optimizer], [], hooks=StepHooks())
-    for _ in range(2):
-        model.average = model.average + 1
-        optimizer.step()
-    (warning,) = caplog.messages
-    assert "'average'" in warning
-
-
-def test_a_later_param_group_is_reported_only_if_it_is_outside_the_model(
+def test_a_later_param_group_is_rejected_only_if_it_is_outside_the_model(
     model: nn.Module, caplog: pytest.LogCaptureFixture
 ) -> None:
     optimizer = sgd(model[0])
@@ -146,10 +132,8 @@ def test_a_later_param_group_is_reported_only_if_it_is_outside_the_model(
     optimizer.step()
     assert not caplog.records
     optimizer.add_param_group({"params": nn.Linear(1, 1).parameters()})
-    optimizer.step()
-    optimizer.step()
-    (warning,) = caplog.messages
-    assert "2 parameters" in warning
+    with raises(ConfigError, "foreign-parameters"):
+        optimizer.step()
 
 
 def test_a_scheduler_that_was_not_passed_is_reported(

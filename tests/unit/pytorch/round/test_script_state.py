@@ -96,7 +96,6 @@ def test_kept_objects_continue_after_a_restart(tmp_path, caplog):
     assert tally == WHOLE
     assert torch.equal(average.module.weight, expected.module.weight)
     assert "restored 'average'" in caplog.text
-    assert "did not restore" not in caplog.text
     assert tallied(tmp_path, resume=final)[2] == WHOLE, "also once the run has finished"
 
 
@@ -219,26 +218,41 @@ def test_a_scheduler_of_another_library_continues(counter, event, tmp_path, capl
     assert "took no step" not in caplog.text
 
 
-def test_a_scaler_is_kept_unlisted_and_other_state_is_named(tmp_path, caplog):
+def test_objects_that_change_are_kept_unlisted(tmp_path):
     def train(crash=None, resume=None):
         model, optimizer = parts()
         scaler = torch.amp.GradScaler("cpu", init_scale=1.0, growth_interval=1)
-        average, teacher = AveragedModel(model), nn.Linear(2, 2)
+        tally, late, teacher = Tally(), Tally(), nn.Linear(2, 2)
+        wrapper = nn.ModuleDict({"model": model, "norm": nn.BatchNorm1d(64), "teacher": teacher})
         swarm = joined(tmp_path, model, optimizer, resume=resume)
+        swarm.on_round(lambda round: tally.values["rounds"].append(round))
         for x, y in until(swarm, swarm.batches(DATA), crash):
             optimizer.zero_grad()
-            scaler.scale(nn.functional.mse_loss(model(x), y)).backward()
+            scaler.scale(nn.functional.mse_loss(model(wrapper.norm(x)), y)).backward()
             scaler.step(optimizer)
             scaler.update()
-            average.update_parameters(model)
+            tally.values["steps"] += 1
+            late.values["steps"] += swarm.round > 0
         swarm.leave()
-        return swarm.state, scaler.get_scale(), teacher
+        counts = (late.values["steps"], int(wrapper.norm.num_batches_tracked))
+        return swarm.state, scaler.get_scale(), tally.values, counts
 
     state, *_ = train(crash=2)
-    assert "keep=" not in caplog.text
-    assert train(resume=state)[1] == 2.0 ** (ROUNDS * STEPS)
-    assert "keep={'average': average}" in caplog.text
-    assert caplog.text.count("keep=") == 1
+    kept = {path.name.split("-")[1] for path in tmp_path.glob("keep-found.*")}
+    assert kept == {"found.tally", "found.late", "found.wrapper.norm"}
+    steps = ROUNDS * STEPS
+    assert train(resume=state)[1:] == (2.0**steps, WHOLE, (steps - STEPS, steps))
+
+
+def test_the_parts_of_a_joined_scheduler_are_left_to_it(tmp_path):
+    model, optimizer = parts()
+    warm_up = torch.optim.lr_scheduler.LinearLR(optimizer)
+    scheduler = torch.optim.lr_scheduler.ChainedScheduler([warm_up])
+    swarm = joined(tmp_path, model, optimizer, scheduler)
+    for batch in until(swarm, swarm.batches(DATA), 2):
+        step(model, optimizer, batch)
+        scheduler.step()
+    assert not [*tmp_path.glob("keep-found.*")]
 
 
 class Resumable:

@@ -50,11 +50,16 @@ def is_data_source(value: object) -> bool:
     return isinstance(value, Iterable) and not isinstance(value, nn.Module | Mapping)
 
 
+def is_valid_name(name: object) -> bool:
+    """Return whether an object can be kept under a name, which becomes part of its files'."""
+    return isinstance(name, str) and _NAME.fullmatch(name) is not None
+
+
 def check_keepable(name: object, value: Any) -> None:
     """Raise ConfigError unless an entry of ``keep`` can be saved."""
     problem = ""
     hint = "give it both methods, and let its state hold only tensors, numbers, strings and lists"
-    if not (isinstance(name, str) and _NAME.fullmatch(name)):
+    if not is_valid_name(name):
         problem = "it is not a valid name"
         hint = "use up to 64 letters, digits, dots, hyphens and underscores"
     elif not all(hasattr(value, method) for method in ("state_dict", "load_state_dict")):
@@ -166,13 +171,22 @@ class KeptObjects:
     def __contains__(self, value: object) -> bool:
         return any(kept.value is value for kept in self._kept.values())
 
-    def add(self, name: str, value: Stateful) -> None:
-        """Keep an object from now on, and give it the state that an earlier process saved."""
-        files = RoundFiles(self._folder, f"keep-{name}", self._run.run_id, self._ranks)
+    def _files_of(self, name: str) -> RoundFiles:
+        return RoundFiles(self._folder, f"keep-{name}", self._run.run_id, self._ranks)
+
+    def has_saved(self, name: str) -> bool:
+        """Return whether an earlier process has saved a state under this name."""
+        return self._files_of(name).load(self._begun_at) is not None
+
+    def add(self, name: str, value: Stateful, *, is_new: bool = False) -> None:
+        """Keep an object from now on. Unless it ``is_new``, it gets an earlier process's state."""
+        files = self._files_of(name)
         kept = KeptObject(value, files, self._ranks, rewinds=not is_data_source(value))
         if not files.is_enabled:
             return
         self._kept[name] = kept
+        if is_new:
+            return
         self._restore(name, self._begun_at)
         if self._has_trained:  # the first round is open already
             self._note_start(name)

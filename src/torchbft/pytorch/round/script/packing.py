@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from torchbft.primitives.errors import INPUT_ERRORS
 from torchbft.pytorch.round.model_sync import checksum
 from torchbft.pytorch.round.round_files import SavedRound
 from torchbft.tensors.dtensors import is_dtensor
@@ -63,6 +64,14 @@ def pack(state: object) -> PackedState:
         raise TypeError(f"{path} holds a {type(value).__name__}")
 
     return PackedState(json.dumps(describe(state, "state_dict()")), tensors)
+
+
+def fingerprint_of(read: Callable[[], object]) -> int:
+    """Return the fingerprint of a state, or 0 if it cannot be read or packed."""
+    try:
+        return pack(read()).fingerprint()
+    except INPUT_ERRORS:
+        return 0
 
 
 def _describe_tensor(value: Tensor, tensors: dict[str, Tensor]) -> list[Any]:

@@ -16,16 +16,12 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.round.optimizers.inner_optimizer import has_step_count, unwrap_scheduler
 from torchbft.pytorch.round.optimizers.plateau import needs_metric
 from torchbft.pytorch.round.script import privacy
+from torchbft.pytorch.round.script.found import FoundObjects, separate_objects
 from torchbft.pytorch.round.script.kept import KeptObjects, Stateful, check_keepable, is_data_source
 from torchbft.pytorch.round.script.schedulers import KeptScheduler
 from torchbft.pytorch.round.script.secret_generators import SecretGenerators, check_generators
-from torchbft.pytorch.round.script.watches import (
-    LostStateWatch,
-    RateWatch,
-    StepWatch,
-    Warn,
-    WeightWatch,
-)
+from torchbft.pytorch.round.script.unshared import UnsharedStateWatch
+from torchbft.pytorch.round.script.watches import RateWatch, StepWatch, Warn, WeightWatch
 from torchbft.pytorch.round.step_hooks import StepHooks
 from torchbft.pytorch.sharding.ranks import Ranks
 
@@ -103,9 +99,8 @@ class ScriptState:
         self._buffers = privacy.BufferGuard(model)
         self._has_begun = False
         self._adapters: list[KeptScheduler] = []
-        self._unkept: dict[str, Any] = {}
-        self._lost: LostStateWatch | None = None
-        self._has_finished = False
+        self._found: FoundObjects | None = None
+        self._unshared = UnsharedStateWatch(model, run.training.local_patterns)
 
     def join(
         self, folder: Path | None, inner_step: int, index: int, *, saves_plateaus: bool
@@ -125,6 +120,7 @@ class ScriptState:
         if self._ledger.restore():
             self._warn("restored the privacy accountant, so epsilon covers the earlier rounds")
         self.kept = KeptObjects(self._run, folder, self._ranks, inner_step)
+        self._has_folder = self._ranks.broadcast(folder is not None)
         for name, value in self._keep.items():
             if not (privacy.is_accountant(value) or self._is_joined(value)):
                 self.kept.add(name, value)
@@ -140,16 +136,19 @@ class ScriptState:
         return any(value is owner for owner in (self._model, *self._optimizers, *self._schedulers))
 
     def see(self, objects: Mapping[str, Any]) -> None:
-        """Keep the ``GradScaler`` among a script's objects, and watch the others. Call it once."""
-        weights = set(self._model.parameters())
+        """Keep a script's ``GradScaler``, and its other objects that change. Call it once."""
         scalers = {id(x): x for x in objects.values() if isinstance(x, GradScaler)}
         unlisted = [x for x in scalers.values() if x.is_enabled() and x not in self.kept]
         for index in range(min(self._ranks.gather(len(unlisted)))):
             self.kept.add(f"scaler.{index}", unlisted[index])
-        for name, value in objects.items():
-            is_known = self._is_joined(value) or value in self.kept or privacy.is_accountant(value)
-            if not (is_known or is_data_source(value) or _trains(value, weights)):
-                self._unkept[name] = value
+        joined = (*self._optimizers, *self._schedulers)
+        others = {
+            name: value
+            for name, value in separate_objects(objects, self._model, joined).items()
+            if not (value in self.kept or privacy.is_accountant(value) or is_data_source(value))
+        }
+        if self._has_folder:
+            self._found = FoundObjects(others, self.kept, self._ranks)
 
     def keep_data(self, passes: Stateful, source: object) -> None:
         """Keep the position in the training data, with the number of its pass."""
@@ -187,14 +186,10 @@ class ScriptState:
                     code="weights-after-join",
                 )
 
-    def before_batch(self, inner_step: int) -> None:
-        """Prepare for a batch, and begin to watch what a restart has not restored."""
+    def before_batch(self) -> None:
+        """Prepare for a batch."""
         if self.is_private:
             self._buffers.before_batch()
-        if self._unkept:
-            is_restart = inner_step > 0 and not self._has_finished
-            self._lost = LostStateWatch(self._unkept, self._warn) if is_restart else None
-            self._unkept = {}
 
     def end_batch(self) -> bool:
         """End a batch, and return whether a private optimizer has only accumulated it.
@@ -204,7 +199,13 @@ class ScriptState:
         is_within_step = self.is_private and not self.steps.has_stepped
         self.steps.end_batch()
         self.report_undone(self._buffers.after_batch())
+        if self._unshared.end_batch():
+            self._check_unshared()
         return is_within_step
+
+    def _check_unshared(self) -> None:
+        with self._ranks.together():
+            self._unshared.check()
 
     def may_announce_data(self) -> bool:
         """Return whether what torchbft finds in the data may be sent, since it has no noise."""
@@ -228,14 +229,13 @@ class ScriptState:
 
     def finish(self, inner_step: int) -> str:
         """Save all state after a round. Return why its update must not be sent, if so."""
-        self._has_finished = True
+        self._check_unshared()
         if self.is_private:
             privacy.check_prior(self._model)
         else:
             privacy.check_not_private(self._model)
-        if self._lost is not None:
-            self._lost.check()
-            self._lost = None
+        if self._found is not None:
+            self._found.keep_changed()
         self.kept.finish(inner_step)
         error = self._ledger.save() if self._accountants else ""
         return error or self._sampling_error()
@@ -268,16 +268,3 @@ class ScriptState:
         """Give the schedulers their own classes back. Not collective."""
         for adapter in self._adapters:
             adapter.close()
-
-
-def _trains(value: object, weights: set[nn.Parameter]) -> bool:
-    """Return whether a module or an optimizer holds only the model's own weights."""
-    if isinstance(value, nn.Module):
-        own = set(value.parameters())
-    else:
-        own = {
-            parameter
-            for group in getattr(value, "param_groups", ())
-            for parameter in group["params"]
-        }
-    return bool(own) and own <= weights

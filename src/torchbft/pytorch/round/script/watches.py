@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from torchbft.primitives.errors import INPUT_ERRORS, MisuseError
+from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.round.model_sync import checksum
 from torchbft.pytorch.round.optimizers.optimizer_state import hookable
-from torchbft.pytorch.round.script.packing import pack
 from torchbft.pytorch.round.step_hooks import Stage, StepHooks
 from torchbft.tensors.dtensors import reshard
 
@@ -167,31 +165,3 @@ class RateWatch:
 def _rate_mark(rate: object) -> object:
     """Reading a tensor's value would wait for its device."""
     return (id(rate), rate._version) if isinstance(rate, Tensor) else rate
-
-
-class LostStateWatch:
-    """After a restart, warns of the script's objects that change in training and were not kept."""
-
-    def __init__(self, objects: Mapping[str, Any], warn: Warn) -> None:
-        self._objects = objects
-        self._warn = warn
-        self._before = {name: _fingerprint(value) for name, value in objects.items()}
-
-    def check(self) -> None:
-        """Compare them with their state when this watch began."""
-        for name, value in self._objects.items():
-            if _fingerprint(value) == self._before[name]:
-                continue
-            shared = "; to share what it trains, pass it to join as an optimizer"
-            self._warn(
-                f"{name} ({type(value).__name__}) changes during training, but torchbft did not"
-                f" restore it after the restart. Unless the script does, pass keep={{{name!r}:"
-                f" {name}}}{shared if isinstance(value, Optimizer) else ''}"
-            )
-
-
-def _fingerprint(value: Any) -> int:
-    try:
-        return pack(value.state_dict()).fingerprint()
-    except INPUT_ERRORS:
-        return 0

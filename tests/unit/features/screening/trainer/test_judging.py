@@ -48,6 +48,7 @@ RUN = local_run(training=TRAINING, data={"mode": "private"}, screening={})
 @pytest.fixture(autouse=True)
 def as_in_a_run_of_four(monkeypatch):
     monkeypatch.setattr(ScreeningExtension, "_expects_jobs", lambda self: True)
+    monkeypatch.setenv("TORCHBFT_ACCEPT_DIFFERENCES", "queue")  # of ``Eventful``
 
 
 def linear():
