@@ -1,4 +1,4 @@
-"""Tell a member how its peers' configurations, lists and initial models differ from its own.
+"""Tell a member how its peers' configurations, lists, data and initial models differ.
 
 These messages travel as fingerprints, and prove nothing. See ``docs/protocol/configuration.md``.
 """
@@ -28,6 +28,7 @@ from torchbft.primitives.site_lists import (
     matching_list,
 )
 from torchbft.primitives.wire import MAX_CONTROL_BYTES, Bytes32, Wire, decode, encode
+from torchbft.protocols.fingerprints import odd_data_error
 from torchbft.tensors.files.state_file import decode_layout, encode_layout
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.model_difference import is_adoptable, model_differences
@@ -52,7 +53,13 @@ class AnnouncedModel(Wire, frozen=True, tag="modelled"):
     layout: str = ""
 
 
-_Announcement = AnnouncedConfiguration | AnnouncedLists | AnnouncedModel
+class AnnouncedData(Wire, frozen=True, tag="sampled"):
+    """The digest of a member's assigned dataset."""
+
+    digest: Bytes32
+
+
+_Announcement = AnnouncedConfiguration | AnnouncedLists | AnnouncedModel | AnnouncedData
 
 
 class DifferenceWatch:
@@ -69,6 +76,8 @@ class DifferenceWatch:
         self._settings: Configuration = {}
         self._lists: SiteLists | None = None
         self._layout: StateLayout | None = None
+        self._data: bytes | None = None
+        self._their_data: dict[str, bytes] = {}
         self._their_settings: dict[str, Entries] = {}
         self._their_lists: dict[str, SiteLists] = {}
         self._digests: dict[PeerId, bytes] = {}
@@ -88,6 +97,14 @@ class DifferenceWatch:
         self._unseen |= self._peers
         for peer in self._peers:
             self._send_setup(peer)
+
+    def announce_data(self, digest: bytes) -> None:
+        """Send the digest of the assigned dataset."""
+        if self._run.audit and self._run.format.has_loop_audits:
+            return  # ``Fingerprints`` stops such a member, and names all that differs
+        self._data = digest
+        for peer in self._peers:
+            self._post(peer, AnnouncedData(digest))
 
     def announce_model(self, layout: StateLayout) -> None:
         """Send the layout of the initial model, unless the run file pins that."""
@@ -118,6 +135,8 @@ class DifferenceWatch:
             self._their_settings[sender] = found.entries
         elif isinstance(found, AnnouncedLists):
             self._their_lists[sender] = found.lists
+        elif isinstance(found, AnnouncedData):
+            self._their_data[sender] = found.digest
         else:
             self._on_model(sender, found)
         return True
@@ -139,6 +158,8 @@ class DifferenceWatch:
         return self._digests[peer] != self._layout.digest()
 
     def _send_setup(self, peer: PeerId) -> None:
+        if self._data is not None:
+            self._post(peer, AnnouncedData(self._data))
         if self._settings:
             self._post(peer, AnnouncedConfiguration(configuration.entries_of(self._settings)))
         # Nodes of the first release would report the message as malformed.
@@ -161,11 +182,16 @@ class DifferenceWatch:
     # --- Results ----------------------------------------------------------------------------------
 
     def inform(self, port: TrainerPort, others: Collection[str], f: int) -> None:
-        """End a new trainer if too many of ``others`` have other lists, or else warn it."""
-        if not port.has_closed_round and (error := self._odd_list_error(others, f)):
+        """End a new trainer if too many of ``others`` have other data, or else warn it."""
+        if not port.has_closed_round and (error := self._odd_member_error(others, f)):
             port.dismiss(error)
         else:
             port.warn()
+
+    def _odd_member_error(self, others: Collection[str], f: int) -> ConfigError | None:
+        digests = {name: found for name, found in self._their_data.items() if name in others}
+        data_error = odd_data_error(self._data, digests, len(others), f)
+        return self._odd_list_error(others, f) or data_error
 
     def _odd_list_error(self, others: Collection[str], f: int) -> ConfigError | None:
         """Return an error if more than f others, and half of all members, differ in a key."""

@@ -348,10 +348,10 @@ class PeerHost:
             self._effects.receive(sender, message)
 
     def _on_fingerprint(self, sender: PeerId, message: bytes) -> None:
-        is_of_data = self._fingerprints.on_message(sender, message)
+        self._fingerprints.on_message(sender, message)
         self._abstentions.on_message(sender, message)
         self._trainer.start_agreement.feed(Received(sender, message))
-        if self._differences.on_message(sender, message) or is_of_data:
+        if self._differences.on_message(sender, message):
             self._trainer.report_differences()
 
     def _is_taken_by_service(self, sender: PeerId, message: bytes) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Literal, get_args
 
@@ -16,13 +16,7 @@ from torchbft.node.ipc import SetupPrints
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import Bytes32, Wire, decode, encode
-from torchbft.protocols.fingerprints import (
-    SetupVerdict,
-    Subject,
-    judge_setup,
-    mismatch_warnings,
-    odd_data_error,
-)
+from torchbft.protocols.fingerprints import SetupVerdict, Subject, judge_setup, mismatch_warnings
 from torchbft.protocols.round.ledger.jury import judges_of
 
 FINGERPRINT = b"\x06"
@@ -95,19 +89,12 @@ class Fingerprints:
         self._peers.add(peer)
         self._send([peer])
 
-    def on_message(self, sender: PeerId, message: bytes) -> bool:
-        """Record another member's fingerprints, and return whether they are of its dataset.
-
-        A malformed message is ignored.
-        """
+    def on_message(self, sender: PeerId, message: bytes) -> None:
+        """Record another member's fingerprints. A malformed message is ignored."""
         with suppress(DecodeError):
             found = decode(message, Fingerprint)
             self._prints[sender][found.subject] = found.digest
-            return found.subject == "data"
-        self._on_setup(sender, message)
-        return False
-
-    def _on_setup(self, sender: PeerId, message: bytes) -> None:
+            return
         try:
             setup = decode(message, Setup)
         except DecodeError:
@@ -131,14 +118,6 @@ class Fingerprints:
                 self._node.notice(warning, logging.WARNING)
                 warnings.append(warning)
         return warnings
-
-    def data_error(self, others: Collection[str], f: int) -> ConfigError | None:
-        """Return an error if too many of ``others`` have another dataset than this member."""
-        run = self._node.run
-        if run.audit and run.format.has_loop_audits:  # ``check_update`` names all that differs
-            return None
-        digests = {name: found["data"] for name, found in self._prints.items() if "data" in found}
-        return odd_data_error(self._me, digests, others, f)
 
     def check_update(self, then: Callable[[ConfigError | None], None]) -> None:
         """Call ``then``, now or later, with the reason why an update must not be submitted, if any.

@@ -94,13 +94,7 @@ class TrainerSession:
         """Let the trainer know how the others differ. Light members cannot outvote a committee."""
         state = self._node.state
         jury = panel_of(state, state.current)
-        others = {*jury.members} - {self._node.me}
-        if not self._port.has_closed_round and (
-            error := self._fingerprints.data_error(others, jury.f)
-        ):
-            self._port.dismiss(error)
-        else:
-            self._differences.inform(self._port, others, jury.f)
+        self._differences.inform(self._port, {*jury.members} - {self._node.me}, jury.f)
 
     def _plan(self, number: int, assignment: Assignment) -> TrainingAssignment:
         run = self._node.run
@@ -152,6 +146,7 @@ class TrainerSession:
                 node.effects.feed(rounds.StopRequested())
             case ipc.DataDigest():
                 self._fingerprints.announce("data", message.digest)
+                self._differences.announce_data(message.digest)
                 self.report_differences()
             case ipc.TrainerSetup():
                 self._fingerprints.announce_setup(message.prints)

@@ -87,14 +87,21 @@ def mismatch_warning(
 
 
 def odd_data_error(
-    me: str, digests: Mapping[str, bytes], others: Collection[str], f: int
+    own: bytes | None, digests: Mapping[str, bytes], others: int, f: int
 ) -> ConfigError | None:
-    """Return an error if more than f of ``others``, and half of all members, have other data."""
-    differing = _others("data", me, digests, 0.0).intersection(others)
-    if len(differing) <= f or 2 * len(differing) <= len(others):
+    """Return an error if more than f members, and most of the others, have another dataset.
+
+    Args:
+        own: This member's digest, if it has one.
+        digests: Those that are known of the members that count.
+        others: How many count, besides this one.
+        f: How many of them may be Byzantine.
+    """
+    differing = [name for name, digest in digests.items() if digest != own]
+    if own is None or len(differing) <= f or 2 * len(differing) <= others:
         return None
     return ConfigError(
-        _problem("data", [me], differing),
+        _problem("data", ["this member"], differing),
         hint=f"{_TEXT['data'][1]}. If they differ only by rounding, {accept_hint(DATASET)}",
         code="dataset-differs",
     )

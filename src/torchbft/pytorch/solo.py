@@ -322,8 +322,9 @@ class LocalSwarm:
             return round in self._outcomes or self._is_stopped()
 
         self._wait(is_over)
-        others = {*self.peers} - {peer}
-        if error := odd_data_error(peer, self._data_digests, others, self.run.contributor_faults.f):
+        digests = self._data_digests
+        f = self.run.contributor_faults.f
+        if error := odd_data_error(digests.get(peer), digests, len(self.peers) - 1, f):
             raise error
         return self._outcomes[round][peer] if round in self._outcomes else self._finished()
 

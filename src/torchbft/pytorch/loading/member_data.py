@@ -133,12 +133,16 @@ class MemberData:
         if self._private:
             return feed
         data = self._run.data
-        node = self._cycle.node
         check_dataset(dataset, samples=data.samples, digest=data.digest)
-        compared = not data.digest and self._run.format.compares_digests and self._share[0] == 0
-        if compared and not is_accepted(DATASET) and (digest := content_digest(dataset)):
-            node.link.announce_data(digest)
+        if not data.digest:
+            self.announce(dataset)
         return feed
+
+    def announce(self, dataset: MapStyle) -> None:
+        """Have the members compare a dataset that the run file calls shared."""
+        is_compared = self._run.format.compares_digests and not is_accepted(DATASET)
+        if is_compared and self._share[0] == 0 and (digest := content_digest(dataset)):
+            self._cycle.node.link.announce_data(digest)
 
     def check_sampling(self, source: object) -> None:
         """Make a private member's sampling secret. Raises MisuseError if it is not Poisson.

@@ -161,7 +161,8 @@ def test_a_member_with_nan_abstains_and_counts_again(
     ("odd", "accepted", "stopped"),
     [("", "", ""), ("1", "", "1"), ("12", "", "0123"), ("1", "dataset", "")],
 )
-def test_a_member_stops_if_most_have_other_data(points, monkeypatch, odd, accepted, stopped):
+@pytest.mark.parametrize("loop", ["batches", "epoch"])
+def test_a_member_stops_if_most_have_other_data(points, monkeypatch, odd, accepted, stopped, loop):
     monkeypatch.setenv("TORCHBFT_ACCEPT_DIFFERENCES", accepted)
     x, y = points.tensors
     other = TensorDataset(x, (y + 1) % 3)
@@ -169,7 +170,12 @@ def test_a_member_stops_if_most_have_other_data(points, monkeypatch, odd, accept
     def script(member: Member) -> None:
         number = member.name[-1]
         with raises(ConfigError, "dataset-differs") if number in stopped else nullcontext():
-            member.run_batches(other if number in odd else points)
+            data = other if number in odd else points
+            if loop == "batches":
+                member.run_batches(data)
+            while not member.swarm.over:
+                for batch in member.swarm.epoch(DataLoader(data, 8)):
+                    member.train(*batch)
 
     together(LocalSwarm(run_of(4, rounds=1)), script)
 

@@ -400,6 +400,9 @@ class GossipHost:
             case ipc.ListsChanged():
                 self._differences.announce(self._folder)
                 self._report_differences()
+            case ipc.DataDigest():
+                self._differences.announce_data(message.digest)
+                self._report_differences()
             case ipc.VoteStop():
                 self._effects.feed(io.StopWanted())
             case ipc.Evaluation():
