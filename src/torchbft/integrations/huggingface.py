@@ -11,6 +11,7 @@ import functools
 import inspect
 import json
 import logging
+import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from typing import Any
@@ -149,21 +150,28 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
         self._handled = restore_state(
             self._trainer, self._saved, self._checkpoint, swarm.inner_step
         )
+        self._align_intervals(args, state)
         self._missed = range(self._handled + 1, swarm.inner_step + 1)
         self._follow_run(state, control)
         if swarm.over is not None:
             self._catch_up(state, control)
-        steps = self.run.training.inner_steps
+
+    def _align_intervals(self, args: Any, state: Any) -> None:
+        """Evaluate and save between rounds. Inside one, the model has this member's own weights."""
+        unit = self.run.training.inner_steps
         for kind in ("eval", "save"):
             interval = getattr(state, f"{kind}_steps")
-            is_used = getattr(args, f"{kind}_strategy") == "steps" and interval < state.max_steps
-            if is_used and interval % steps:
+            if getattr(args, f"{kind}_strategy") != "steps" or interval >= state.max_steps:
+                continue
+            aligned = math.ceil(interval / unit) * unit
+            if aligned != interval:
+                setattr(state, f"{kind}_steps", aligned)
                 _log.warning(
-                    "%s_steps=%d is not a multiple of the run's inner_steps (%d), so it will use"
-                    ' local weights instead of the agreed model. %s_strategy="epoch" runs after'
-                    " every round",
-                    kind, interval, steps, kind,
+                    "%s_steps=%d is raised to %d, to get the agreed model at a round's end",
+                    kind, interval, aligned,
                 )  # fmt: skip
+            if args.load_best_model_at_end:  # each checkpoint needs its evaluation
+                unit = aligned
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Save the Trainer's state, now that it has evaluated and saved the previous round."""

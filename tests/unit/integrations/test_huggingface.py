@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from pathlib import Path
 from typing import Any
 
 import datasets
@@ -108,9 +109,10 @@ def test_the_run_sets_the_length_of_training(
     assert f"{next(iter(setting))}=" in caplog.text
 
 
-def test_checkpoints_inside_a_round_are_reported(caplog: pytest.LogCaptureFixture) -> None:
+def test_checkpoints_are_moved_to_the_end_of_a_round() -> None:
     hf_trainer(FrameworkMember(), save_strategy="steps", save_steps=STEPS + 1).train()
-    assert "save_steps=3" in caplog.text
+    saved = {path.name for path in Path("out").glob("checkpoint-*")}
+    assert saved == {f"checkpoint-{2 * STEPS}", f"checkpoint-{ROUNDS * STEPS}"}
 
 
 @pytest.mark.parametrize(
