@@ -20,7 +20,7 @@ from torch.utils.data import get_worker_info
 
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.runspec import RunSpec
-from torchbft.pytorch.data import Batch, MapStyle
+from torchbft.pytorch.data import Batch, MapStyle, is_map_style
 from torchbft.pytorch.extensions.base import (
     TRAINER_PARTS,
     JoinedMember,
@@ -49,7 +49,7 @@ from torchbft.pytorch.round.activity import ActivityHooks, TrainingObserver
 from torchbft.pytorch.round.attacker import hooked_batch, intercept_updates
 from torchbft.pytorch.round.cycle import RoundCycle
 from torchbft.pytorch.round.local_round import LocalRound
-from torchbft.pytorch.round.opener import RoundOpener
+from torchbft.pytorch.round.opener import RoundOpener, uncounted_steps_error
 from torchbft.pytorch.round.optimizers.optimizer_state import optimizer_chain
 from torchbft.pytorch.round.reports import Reporters
 from torchbft.pytorch.round.script.kept import Stateful
@@ -169,7 +169,7 @@ class LoopDriver:
                 )
             on_failure.callback(script.close)
 
-            self._opener = RoundOpener(self._open, self.model, warn)
+            self._opener = RoundOpener(self._open, self.model, len(optimizers))
             self._hooks = ActivityHooks(model, optimizers, self._opener)
             on_failure.callback(self._hooks.remove)
 
@@ -341,7 +341,8 @@ class LoopDriver:
         self._hooks.reduce()
         self.cycle.randomness.resume()
         if self.work.weights.is_set_aside:
-            self.cycle.script.weights.check("between two rounds")
+            with self.leaving_on_error():
+                self.cycle.script.weights.check("between two rounds")
         self.work.weights.unsuspend()
         if not self.cycle.phase.has_left:
             with self.leaving_on_error():
@@ -404,7 +405,11 @@ class LoopDriver:
         if self._sampler is None:
             passes = Passes.of(own, self.cycle.position.round)
             self.data.check_sampling(own)
+            is_first = self.observed.training.dataset is None
             self.observed.note_epoch(own)
+            dataset = self.observed.training.dataset
+            if is_first and not self.private and dataset is not None and is_map_style(dataset):
+                self.data.announce(dataset)
             self.observed.preview = partial(passes.preview, lambda: passes)
         return own
 
@@ -471,7 +476,10 @@ class LoopDriver:
         error, self._deferred = self._deferred, None
         is_running = cycle.over is None and not cycle.phase.has_left
         is_short = is_running and self.is_between_epochs and not cycle.stop_vote.is_cast
+        is_alone = is_running and self._opener.stepped and self._loop_style is None
         self.leave()
+        if is_alone and not is_deliberate:
+            return uncounted_steps_error()
         if is_short and not is_deliberate:
             cycle.open()  # sets ``over``
             assert cycle.over is not None, "this member has left"

@@ -1,6 +1,7 @@
 """Loops that end early, or that never train or exchange."""
 
 import copy
+from contextlib import nullcontext
 from itertools import islice
 
 import pytest
@@ -55,15 +56,15 @@ def test_a_stored_iterator_that_is_read_in_chunks_trains_as_one_loop(points, mod
     assert swarm.state.root() == whole.state.root()
 
 
-@pytest.mark.parametrize("forgets", [True, False])
-def test_a_loop_that_forgets_to_call_step_is_warned(points, model, caplog, forgets):
+@pytest.mark.parametrize(("forgets", "steps"), [(True, 12), (True, 1000), (False, 12)])
+def test_a_loop_that_forgets_to_call_step_fails(points, model, forgets, steps):
     swarm, step = session(model)
-    with swarm:
-        for _ in range(12):
+    with raises(MisuseError, "steps-not-counted") if forgets else nullcontext(), swarm:
+        for count in range(steps):
+            assert count < 30, "a long loop does not run to its end"
             step(*points.tensors)
             if not forgets:
                 swarm.step()
-    assert ("nothing is exchanged" in caplog.text) == forgets
 
 
 @pytest.mark.parametrize("frozen", [True, False])

@@ -6,8 +6,22 @@ from collections.abc import Callable
 
 from torch import nn
 
+from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.round.activity import TrainingObserver
 from torchbft.pytorch.round.cycle import RoundCycle
+
+WARM_UP_STEPS = 16
+"""So many steps more than a round has may precede the loop, for example to compile it."""
+
+
+def uncounted_steps_error() -> MisuseError:
+    """Return the error for a script that trains outside any of torchbft's loops."""
+    return MisuseError(
+        "the optimizer steps, but nothing is exchanged, so this member trains alone",
+        where="optimizer.step",
+        hint="call swarm.step() after each optimizer step, or loop over swarm.batches()",
+        code="steps-not-counted",
+    )
 
 
 class RoundOpener(TrainingObserver):
@@ -19,12 +33,10 @@ class RoundOpener(TrainingObserver):
 
     cycle: RoundCycle
 
-    def __init__(
-        self, open_round: Callable[[], bool], model: nn.Module, warn: Callable[[str], None]
-    ) -> None:
+    def __init__(self, open_round: Callable[[], bool], model: nn.Module, optimizers: int) -> None:
         self._open = open_round
         self._model = model
-        self._warn = warn
+        self._optimizers = optimizers
         self._steps = 0
         self._training = False
         self.stepped = False
@@ -45,7 +57,7 @@ class RoundOpener(TrainingObserver):
         self.cycle.randomness.resume()
 
     def before_step(self, has_closure: bool) -> None:
-        """Open the round, and warn if the loop never counts its steps."""
+        """Open the round, and raise MisuseError if the loop never counts its steps."""
         self._training = True
         self.stepped = True
         known = self.cycle.position.state.inner_step
@@ -54,10 +66,5 @@ class RoundOpener(TrainingObserver):
         if self.cycle.position.state.inner_step != known:
             self._model.zero_grad()  # they belong to the weights that were just replaced
         self._steps += 1
-        # A loop may have several optimizers.
-        if self._steps == self.cycle.position.round_batches + 2:
-            self._warn(
-                "the optimizer keeps stepping, but nothing is exchanged and these steps will be"
-                " discarded; call swarm.step() after each optimizer step, or loop over"
-                " swarm.batches()"
-            )
+        if self._steps > self._optimizers * (self.cycle.position.round_batches + WARM_UP_STEPS):
+            raise uncounted_steps_error()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from typing import Any
 
@@ -17,8 +16,6 @@ from torchbft.tensors.layout import named_tensors
 from torchbft.tensors.state import values_digest
 
 _PIPELINE = "pipeline stages are not supported: use FSDP2, tensor parallelism or DDP instead"
-
-_log = logging.getLogger(__name__)
 
 
 def unwrap(model: nn.Module) -> nn.Module:
@@ -36,8 +33,6 @@ def check_job(
 ) -> None:
     """Raise ConfigError on every rank unless they all hold parts of one model. Collective.
 
-    Ranks without DDP whose initial values differ only get a warning, since rank 0's are used.
-
     Args:
         shared: The model's ``named_tensors``.
         ranks: The member's processes.
@@ -53,10 +48,9 @@ def check_job(
     elif ranks.size > 1 and has_values and not is_ddp:
         parameters = ((n, x) for n, x in tensors.items() if isinstance(x, nn.Parameter))
         found = _first_difference(ranks, {n: values_digest(x, x.dtype) for n, x in parameters})
-        if found and ranks.is_first:
-            _log.warning(
-                "%s has other values than on rank 0, whose weights are used; %s", found, _PIPELINE
-            )
+        if found:
+            hint = f"use one seed on all ranks, or pass join the DDP wrapper; {_PIPELINE}"
+            raise _job_error(f"{found} has other values than on rank 0", hint)
 
 
 def data_share(model: nn.Module, ranks: Ranks) -> tuple[int, int]:

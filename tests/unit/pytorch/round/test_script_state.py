@@ -3,6 +3,7 @@
 import dataclasses
 import math
 from collections import OrderedDict
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -324,7 +325,9 @@ def test_ranks_read_each_sample_once_and_keep_their_own_positions(is_split, tmp_
         assert sorted(first + second) == [100 * e + n for e in range(4) for n in range(12)]
 
 
-def test_weights_that_are_written_between_rounds_are_reported(caplog):
+@pytest.mark.parametrize("accepted", ["", "edits"])
+def test_weights_that_are_written_between_rounds_are_rejected(accepted, monkeypatch):
+    monkeypatch.setenv("TORCHBFT_ACCEPT_DIFFERENCES", accepted)
     model, optimizer = parts()
     swarm = torchbft.join(RUN, model, optimizer, link=SoloNode(RUN), private=True)
 
@@ -333,9 +336,22 @@ def test_weights_that_are_written_between_rounds_are_reported(caplog):
         if round == 2:
             model.weight.data[0] = 0
 
-    for batch in swarm.batches(DATA):
-        step(model, optimizer, batch)
-        assert ("in on_round" in caplog.text) == (swarm.round == 3)
+    with nullcontext() if accepted else raises(MisuseError, "weights-between-rounds"):
+        for batch in swarm.batches(DATA):
+            step(model, optimizer, batch)
+    assert swarm.state.inner_step == (ROUNDS if accepted else 3) * STEPS
+
+
+def test_an_evaluation_may_clip_an_embedding():
+    model = nn.Embedding(4, 8, max_norm=0.1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    swarm = torchbft.join(RUN, model, optimizer, link=SoloNode(RUN), private=True)
+    swarm.on_round(lambda round: model(torch.arange(4)).sum().item())
+    for _ in swarm.batches(DATA):
+        optimizer.zero_grad()
+        model(torch.arange(2)).sum().backward()
+        optimizer.step()
+    assert swarm.over.status == "finished"
 
 
 def test_weights_that_are_loaded_after_join_are_rejected_before_training():

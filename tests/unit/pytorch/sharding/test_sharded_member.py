@@ -599,14 +599,13 @@ def stages_of_one_shape(rank):
     return model
 
 
-def test_ranks_with_other_values_get_a_warning_and_the_weights_of_rank_0(caplog):
-    def joined(seed):
-        model, run = stages_of_one_shape(seed), run_of()
+def test_ranks_without_ddp_join_if_they_have_the_same_values():
+    def joined(rank):
+        model, run = stages_of_one_shape(0), run_of()
         with join(run, model, torch.optim.SGD([model.weight]), SoloNode(run)):
             torch.testing.assert_close(weights(model), weights(stages_of_one_shape(0)))
-        return "pipeline stages" in caplog.text
 
-    assert run_ranks(2, lambda rank: [joined(0), joined(rank)]) == [[False, True], [False, False]]
+    run_ranks(2, joined)
 
 
 def sharded_stages(rank):
@@ -623,6 +622,7 @@ def nan_on_one_rank(rank):
 def test_what_cannot_work_is_rejected_on_every_rank():
     codes = {
         stages_with_other_names: "ranks-differ",
+        stages_of_one_shape: "ranks-differ",
         sharded_stages: "ranks-differ",
         nan_on_one_rank: "non-finite-tensor",
     }

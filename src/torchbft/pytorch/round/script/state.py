@@ -95,7 +95,7 @@ class ScriptState:
         self.steps = StepWatch(optimizers, warn, hooks)
         is_scheduled = bool(schedulers) or any(hasattr(x, "optimizer") for x in keep.values())
         self.rates = RateWatch(() if is_scheduled else optimizers, warn)
-        self.weights = WeightWatch(model, warn)
+        self.weights = WeightWatch(model, optimizers)
         self._buffers = privacy.BufferGuard(model)
         self._has_begun = False
         self._adapters: list[KeptScheduler] = []
@@ -160,10 +160,10 @@ class ScriptState:
 
         ``has_counted`` is whether the ledger has accepted an update of this member.
         """
-        if inner_step:  # the agreed model has replaced a checkpoint that the script resumes from
-            self.weights.check("after join")
-        else:
+        if not inner_step:
             self._check_initial_weights()
+        elif self.weights.take_changed():
+            self._warn("the agreed model replaces the weights that were loaded after join")
         self.kept.begin(inner_step)
         if self.is_private:
             privacy.check_prior(self._model)
@@ -181,8 +181,7 @@ class ScriptState:
                     " that the members have agreed on, so that would be lost",
                     where="join",
                     hint="load, initialize or cast the weights before join. If a forward pass or a"
-                    " constraint changes them, as Embedding(max_norm=...) does, run it once before"
-                    " join too",
+                    " constraint changes them, run it once before join too",
                     code="weights-after-join",
                 )
 
@@ -262,7 +261,8 @@ class ScriptState:
         self.weights.note()
         with self.kept.saving_changes(inner_step):
             yield
-        self.weights.check("in on_round")
+        with self._ranks.together():
+            self.weights.check("in on_round")
 
     def close(self) -> None:
         """Give the schedulers their own classes back. Not collective."""

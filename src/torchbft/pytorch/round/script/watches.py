@@ -8,28 +8,37 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from torchbft.primitives.configuration import accept_hint, is_accepted
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.round.model_sync import checksum
-from torchbft.pytorch.round.optimizers.optimizer_state import hookable
+from torchbft.pytorch.round.optimizers.optimizer_state import hookable, optimizer_chain
+from torchbft.pytorch.round.optimizers.weight_copies import has_modes
 from torchbft.pytorch.round.step_hooks import Stage, StepHooks
 from torchbft.tensors.dtensors import reshard
 
 Warn = Callable[[str], None]
 
+EDITS = "edits"
+"""The name under which a user accepts that changes to the weights between rounds are lost."""
+
 
 class WeightWatch:
     """Notices trainable weights that the script writes while no round is open."""
 
-    def __init__(self, model: nn.Module, warn: Warn) -> None:
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
         self._model = model
-        self._warn = warn
+        # ``train()`` and ``eval()`` of a schedule-free optimizer write the weights.
+        self._has_modes = any(has_modes(x) for outer in optimizers for x in optimizer_chain(outer))
         self._checksums: dict[str, tuple[torch.dtype, int]] = {}
 
     def note(self) -> None:
         """Remember the weights."""
         reshard(self._model)  # after a forward pass, FSDP2 may hold the whole parameters
         trained = ((name, x) for name, x in self._model.named_parameters() if x.requires_grad)
-        self._checksums = {name: (x.dtype, checksum(x)) for name, x in trained}
+        # A forward pass clips these embeddings, and does so again in the next round.
+        tables = (x for x in self._model.modules() if isinstance(x, nn.Embedding | nn.EmbeddingBag))
+        clipped = {table.weight for table in tables if table.max_norm is not None}
+        self._checksums = {name: (x.dtype, checksum(x)) for name, x in trained if x not in clipped}
 
     def take_changed(self) -> str:
         """Return one that has changed since ``note``, other than by a cast, and forget them."""
@@ -45,13 +54,16 @@ class WeightWatch:
         return ""
 
     def check(self, when: str) -> None:
-        """Warn if they have changed since ``note``."""
-        if name := self.take_changed():
-            self._warn(
+        """Raise MisuseError if they have changed since ``note``."""
+        if (name := self.take_changed()) and not (self._has_modes or is_accepted(EDITS)):
+            raise MisuseError(
                 f"the script changed {name!r} {when}, but every round starts from the agreed model,"
-                " so that is lost. To prune or clip weights, do it in the loop after"
-                " optimizer.step(), at every member. To go back to an earlier round, use torchbft"
-                " continue --round"
+                " so that would be lost",
+                where="model",
+                hint="to prune or clip weights, do it in the loop after optimizer.step(), at every"
+                " member. To go back to an earlier round, use torchbft continue --round. If the"
+                f" change is only for an evaluation, undo it, or {accept_hint(EDITS)}",
+                code="weights-between-rounds",
             )
 
 
