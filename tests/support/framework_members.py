@@ -106,6 +106,10 @@ def linear_decay(optimizer: torch.optim.Optimizer, steps: int) -> Any:
     return transformers.get_linear_schedule_with_warmup(optimizer, 0, steps)
 
 
+def language_loss(model: torch.nn.Module, batch: dict[str, torch.Tensor]) -> torch.Tensor:
+    return model(**batch).loss
+
+
 def plain(member: FrameworkMember) -> FrameworkMember:
     """The reference: ``swarm.batches`` for assigned data, its own loader for private data."""
     model, optimizer, training = member.model, member.optimizer(), member.run.training
@@ -116,6 +120,8 @@ def plain(member: FrameworkMember) -> FrameworkMember:
     )
     member.swarm = swarm
     swarm.on_round(member.on_round)
+    if member.run.screening:
+        swarm.score_with(language_loss, member.data)
 
     def own_batches() -> Any:
         while swarm.begin():
@@ -225,6 +231,8 @@ def with_accelerate(member: FrameworkMember) -> FrameworkMember:
     )
     member.swarm, loader = swarm, member.loader()
     swarm.on_round(member.on_round)
+    if member.run.screening:
+        swarm.score_with(language_loss, member.data)
     if not private:
         sampler = swarm.batch_sampler(member.data)
         loader = DataLoader(member.data, batch_sampler=sampler, num_workers=member.workers)
