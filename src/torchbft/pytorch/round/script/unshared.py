@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import torch
@@ -19,7 +20,6 @@ from torch.nn.parameter import is_lazy
 from torchbft.primitives.configuration import accept_hint, is_accepted
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.wording import first_few
-from torchbft.pytorch.loading.content_digest import content_hash
 from torchbft.pytorch.round.script.packing import fingerprint_of
 from torchbft.tensors.layout import is_local_name, without_wrappers
 from torchbft.tensors.quantized import is_packed
@@ -79,8 +79,9 @@ class UnsharedStateWatch:
     def _is_watched(self, name: str) -> bool:
         return not (is_accepted(name) or is_local_name(without_wrappers(name), self._local))
 
-    def _extra_marks(self) -> dict[str, bytes]:
-        return {x: content_hash(v) for x, v in extra_state(self._model) if self._is_watched(x)}
+    def _extra_marks(self) -> dict[str, int]:
+        watched = (entry for entry in extra_state(self._model) if self._is_watched(entry[0]))
+        return {name: fingerprint_of(partial(_plain, value)) for name, value in watched}
 
     def _buffer_marks(self) -> dict[str, tuple[object, int]]:
         return {
@@ -105,6 +106,12 @@ def extra_state(model: nn.Module) -> Iterator[tuple[str, Any]]:
         for key, value in saved.items():
             if key not in module._parameters and key not in module._buffers:
                 yield f"{prefix}.{key}".lstrip("."), value
+
+
+def _plain(value: object) -> object:
+    """Extra state may be any object that can be pickled, such as a dataclass."""
+    is_record = hasattr(value, "__dict__") and not isinstance(value, Tensor | Mapping)
+    return vars(value) if is_record else value
 
 
 def _non_persistent_buffers(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
