@@ -152,6 +152,8 @@ class TrainerSession:
                 node.effects.feed(rounds.StopRequested())
             case ipc.DataDigest():
                 self._fingerprints.announce("data", message.digest)
+                self._differences.announce_data(message.digest)
+                self.report_differences()
             case ipc.TrainerSetup():
                 self._fingerprints.announce_setup(message.prints)
             case ipc.ListsChanged():

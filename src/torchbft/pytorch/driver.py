@@ -20,7 +20,7 @@ from torch.utils.data import get_worker_info
 
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.runspec import RunSpec
-from torchbft.pytorch.data import Batch, MapStyle
+from torchbft.pytorch.data import Batch, MapStyle, is_map_style
 from torchbft.pytorch.extensions.base import (
     TRAINER_PARTS,
     JoinedMember,
@@ -31,7 +31,7 @@ from torchbft.pytorch.extensions.base import (
 from torchbft.pytorch.extensions.observed_loop import DataChoice, ObservedLoop
 from torchbft.pytorch.joining import notebooks
 from torchbft.pytorch.joining.meanings import save_found_lists
-from torchbft.pytorch.joining.offer import check_run, offer_model
+from torchbft.pytorch.joining.offer import check_agreed, check_run, offer_model
 from torchbft.pytorch.judging import is_judging
 from torchbft.pytorch.links import connect
 from torchbft.pytorch.links.base import NodeLink, TrainerHook
@@ -49,7 +49,7 @@ from torchbft.pytorch.round.activity import ActivityHooks, TrainingObserver
 from torchbft.pytorch.round.attacker import hooked_batch, intercept_updates
 from torchbft.pytorch.round.cycle import RoundCycle
 from torchbft.pytorch.round.local_round import LocalRound
-from torchbft.pytorch.round.opener import RoundOpener
+from torchbft.pytorch.round.opener import RoundOpener, uncounted_steps_error
 from torchbft.pytorch.round.optimizers.optimizer_state import optimizer_chain
 from torchbft.pytorch.round.reports import Reporters
 from torchbft.pytorch.round.script.kept import Stateful
@@ -169,7 +169,7 @@ class LoopDriver:
                 )
             on_failure.callback(script.close)
 
-            self._opener = RoundOpener(self._open, self.model, warn)
+            self._opener = RoundOpener(self._open, self.model, len(optimizers))
             self._hooks = ActivityHooks(model, optimizers, self._opener)
             on_failure.callback(self._hooks.remove)
 
@@ -187,6 +187,7 @@ class LoopDriver:
             with self.notices.waiting():
                 state = node.start(initial)
             del initial  # it may be a copy of the whole model
+            check_agreed(self.model, state, run, ranks)
             self.work.feedback.restore()  # only now, since the node has locked the directory
 
             bar = ProgressBar(run.training.rounds, options.progress if is_first else False)
@@ -343,7 +344,8 @@ class LoopDriver:
         self._hooks.reduce()
         self.cycle.randomness.resume()
         if self.work.weights.is_set_aside:
-            self.cycle.script.weights.check("between two rounds")
+            with self.leaving_on_error():
+                self.cycle.script.weights.check("between two rounds")
         self.work.weights.unsuspend()
         if not self.cycle.phase.has_left:
             with self.leaving_on_error():
@@ -387,8 +389,9 @@ class LoopDriver:
         if loss is not None:
             self.record(loss)
         self.observed.end_batch()
-        if self.cycle.script.end_batch():
-            return True
+        with self.leaving_on_error():
+            if self.cycle.script.end_batch():
+                return True
         accumulate = self.run.training.accumulate
         with self.leaving_on_error():
             if cycle.ends_round(accumulate) and self.checks_step_count:
@@ -405,7 +408,11 @@ class LoopDriver:
         if self._sampler is None:
             passes = Passes.of(own, self.cycle.position.round)
             self.data.check_sampling(own)
+            is_first = self.observed.training.dataset is None
             self.observed.note_epoch(own)
+            dataset = self.observed.training.dataset
+            if is_first and not self.private and dataset is not None and is_map_style(dataset):
+                self.data.announce(dataset)
             self.observed.preview = partial(passes.preview, lambda: passes)
         return own
 
@@ -472,7 +479,10 @@ class LoopDriver:
         error, self._deferred = self._deferred, None
         is_running = cycle.over is None and not cycle.phase.has_left
         is_short = is_running and self.is_between_epochs and not cycle.stop_vote.is_cast
+        is_alone = is_running and self._opener.stepped and self._loop_style is None
         self.leave()
+        if is_alone and not is_deliberate:
+            return uncounted_steps_error()
         if is_short and not is_deliberate:
             cycle.open()  # sets ``over``
             assert cycle.over is not None, "this member has left"
@@ -561,8 +571,9 @@ class LoopDriver:
     def _open_for_step(self) -> bool:
         is_open = self._open()
         if is_open:
-            self.cycle.script.before_batch(self.cycle.position.state.inner_step)
-            self.extensions.before_step()
+            with self.leaving_on_error():
+                self.cycle.script.before_batch()
+                self.extensions.before_step()
         return is_open
 
     def _rounds(
@@ -585,7 +596,7 @@ class LoopDriver:
                 for batch in read():
                     self.observed.note_batch(batch, cycle.position.ledger_round)
                     hooks.observer = guard
-                    cycle.script.before_batch(cycle.position.state.inner_step)
+                    cycle.script.before_batch()
                     self.extensions.before_batch(self.batch_index, batch)
                     yield hooked_batch(batch, self._hook)
                     self._count_batch(guard)

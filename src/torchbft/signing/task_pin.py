@@ -73,7 +73,7 @@ def pin_task(
     with user_code_errors(spec):
         task = task or load_task(spec)
         if isinstance(task, RlTask) and run.rl is UNSET:
-            run = replace(run, rl=Rl())
+            run = replace(run, rl=Rl(), training=replace(run.training, short_rounds=UNSET))
             run.check()
         rl.check_rl_task(task, run)
         if ".py:" in spec and isinstance(task, RlTask):

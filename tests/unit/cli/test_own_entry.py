@@ -81,7 +81,9 @@ def test_a_successor_needs_a_known_name_and_an_address(torchbft, new_machine):
     ],
 )
 def test_a_run_whose_ledger_would_reject_it_says_so(torchbft, run_file, fields, action, code):
-    run = replace(load_run(run_file), screening=UNSET, **fields)
+    run = load_run(run_file)
+    training = replace(run.training, short_rounds=UNSET)
+    run = replace(run, screening=UNSET, training=training, **fields)
     run_file.write_text(dump_run(run))
     torchbft("members", run_file, action, "lab-0", "--port", 7790).assert_error(code)
 

@@ -18,6 +18,7 @@ from torchbft.pytorch.round.averages.watch import AverageWatch
 from torchbft.pytorch.round.optimizers.inner_optimizer import has_step_count, unwrap_scheduler
 from torchbft.pytorch.round.optimizers.plateau import needs_metric
 from torchbft.pytorch.round.script import privacy
+from torchbft.pytorch.round.script.found import FoundObjects, separate_objects
 from torchbft.pytorch.round.script.kept import (
     KeptObjects,
     Stateful,
@@ -27,13 +28,8 @@ from torchbft.pytorch.round.script.kept import (
 )
 from torchbft.pytorch.round.script.schedulers import KeptScheduler
 from torchbft.pytorch.round.script.secret_generators import SecretGenerators, check_generators
-from torchbft.pytorch.round.script.watches import (
-    LostStateWatch,
-    RateWatch,
-    StepWatch,
-    Warn,
-    WeightWatch,
-)
+from torchbft.pytorch.round.script.unshared import UnsharedStateWatch
+from torchbft.pytorch.round.script.watches import RateWatch, StepWatch, Warn, WeightWatch
 from torchbft.pytorch.round.step_hooks import StepHooks
 from torchbft.pytorch.sharding.ranks import Ranks
 
@@ -115,13 +111,12 @@ class ScriptState:
             self.averages.limit_to_steps(lambda: self.steps.count)
         is_scheduled = bool(schedulers) or any(hasattr(x, "optimizer") for x in keep.values())
         self.rates = RateWatch(() if is_scheduled else optimizers, warn)
-        self.weights = WeightWatch(model, warn)
+        self.weights = WeightWatch(model, optimizers)
         self._buffers = privacy.BufferGuard(model)
         self._has_begun = False
         self._adapters: list[KeptScheduler] = []
-        self._unkept: dict[str, Any] = {}
-        self._lost: LostStateWatch | None = None
-        self._has_finished = False
+        self._found: FoundObjects | None = None
+        self._unshared = UnsharedStateWatch(model, run.training.local_patterns)
 
     def join(
         self, folder: Path | None, inner_step: int, index: int, *, saves_plateaus: bool
@@ -141,6 +136,7 @@ class ScriptState:
         if self._ledger.restore():
             self._warn("restored the privacy accountant, so epsilon covers the earlier rounds")
         self.kept = KeptObjects(self._run, folder, self._ranks, inner_step)
+        self._has_folder = self._ranks.broadcast(folder is not None)
         for name, value in self._keep.items():
             if not (privacy.is_accountant(value) or self._is_joined(value)):
                 self.kept.add(name, value)
@@ -156,17 +152,20 @@ class ScriptState:
         return any(value is owner for owner in (self._model, *self._optimizers, *self._schedulers))
 
     def see(self, objects: Mapping[str, Any]) -> None:
-        """Keep the ``GradScaler`` among a script's objects, and watch the others. Call it once."""
-        weights = set(self._model.parameters())
+        """Keep a script's ``GradScaler``, and its other objects that change. Call it once."""
         scalers = {id(x): x for x in objects.values() if isinstance(x, GradScaler)}
         unlisted = [x for x in scalers.values() if x.is_enabled() and x not in self.kept]
         for index in range(min(self._ranks.gather(len(unlisted)))):
             self.kept.add(f"scaler.{index}", unlisted[index])
-        for name, value in objects.items():
-            is_known = self._is_joined(value) or value in self.kept or privacy.is_accountant(value)
-            is_agreed = value in self.averages or _trains(value, weights)
-            if not (is_known or is_agreed or is_data_source(value)):
-                self._unkept[name] = value
+        joined = (*self._optimizers, *self._schedulers)
+        others = {
+            name: value
+            for name, value in separate_objects(objects, self._model, joined).items()
+            if not (value in self.kept or value in self.averages)
+            and not (privacy.is_accountant(value) or is_data_source(value))
+        }
+        if self._has_folder:
+            self._found = FoundObjects(others, self.kept, self._ranks)
         self._own_averages.search()
 
     def keep_data(self, passes: Stateful, source: object) -> None:
@@ -179,10 +178,10 @@ class ScriptState:
 
         ``has_counted`` is whether the ledger has accepted an update of this member.
         """
-        if inner_step:  # the agreed model has replaced a checkpoint that the script resumes from
-            self.weights.check("after join")
-        else:
+        if not inner_step:
             self._check_initial_weights()
+        elif self.weights.take_changed():
+            self._warn("the agreed model replaces the weights that were loaded after join")
         self.kept.begin(inner_step)
         if self.is_private:
             privacy.check_prior(self._model)
@@ -200,20 +199,15 @@ class ScriptState:
                     " that the members have agreed on, so that would be lost",
                     where="join",
                     hint="load, initialize or cast the weights before join. If a forward pass or a"
-                    " constraint changes them, as Embedding(max_norm=...) does, run it once before"
-                    " join too",
+                    " constraint changes them, run it once before join too",
                     code="weights-after-join",
                 )
 
-    def before_batch(self, inner_step: int) -> None:
-        """Prepare for a batch, and begin to watch what a restart has not restored."""
+    def before_batch(self) -> None:
+        """Prepare for a batch."""
         if self.is_private:
             self._buffers.before_batch()
         self._own_averages.sample()  # a script may take a snapshot of a round's first weights
-        if self._unkept:
-            is_restart = inner_step > 0 and not self._has_finished
-            self._lost = LostStateWatch(self._unkept, self._warn) if is_restart else None
-            self._unkept = {}
 
     def end_batch(self) -> bool:
         """End a batch, and return whether a private optimizer has only accumulated it.
@@ -224,7 +218,13 @@ class ScriptState:
         self.steps.end_batch()
         self._own_averages.sample()
         self.report_undone(self._buffers.after_batch())
+        if self._unshared.end_batch():
+            self._check_unshared()
         return is_within_step
+
+    def _check_unshared(self) -> None:
+        with self._ranks.together():
+            self._unshared.check()
 
     def may_announce_data(self) -> bool:
         """Return whether what torchbft finds in the data may be sent, since it has no noise."""
@@ -248,16 +248,15 @@ class ScriptState:
 
     def finish(self, inner_step: int) -> str:
         """Save all state after a round. Return why its update must not be sent, if so."""
-        self._has_finished = True
+        self._check_unshared()
         self._own_averages.check()
         self._own_averages.search()
         if self.is_private:
             privacy.check_prior(self._model)
         else:
             privacy.check_not_private(self._model)
-        if self._lost is not None:
-            self._lost.check()
-            self._lost = None
+        if self._found is not None:
+            self._found.keep_changed()
         self.kept.finish(inner_step)
         error = self._ledger.save() if self._accountants else ""
         return error or self._sampling_error()
@@ -287,23 +286,11 @@ class ScriptState:
             yield
         self._own_averages.sample()
         self._own_averages.check()
-        self.weights.check("in on_round")
+        with self._ranks.together():
+            self.weights.check("in on_round")
 
     def close(self) -> None:
         """Give the schedulers and the averages their own behaviour back. Not collective."""
         self.averages.close()
         for adapter in self._adapters:
             adapter.close()
-
-
-def _trains(value: object, weights: set[nn.Parameter]) -> bool:
-    """Return whether a module or an optimizer holds only the model's own weights."""
-    if isinstance(value, nn.Module):
-        own = set(value.parameters())
-    else:
-        own = {
-            parameter
-            for group in getattr(value, "param_groups", ())
-            for parameter in group["params"]
-        }
-    return bool(own) and own <= weights

@@ -2,36 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from torchbft.primitives.errors import INPUT_ERRORS, MisuseError
+from torchbft.primitives.configuration import accept_hint, is_accepted
+from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.round.model_sync import checksum
-from torchbft.pytorch.round.optimizers.optimizer_state import hookable
-from torchbft.pytorch.round.script.packing import pack
+from torchbft.pytorch.round.optimizers.optimizer_state import hookable, optimizer_chain
+from torchbft.pytorch.round.optimizers.weight_copies import has_modes
 from torchbft.pytorch.round.step_hooks import Stage, StepHooks
 from torchbft.tensors.dtensors import reshard
 
 Warn = Callable[[str], None]
 
+EDITS = "edits"
+"""The name under which a user accepts that changes to the weights between rounds are lost."""
+
 
 class WeightWatch:
     """Notices trainable weights that the script writes while no round is open."""
 
-    def __init__(self, model: nn.Module, warn: Warn) -> None:
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
         self._model = model
-        self._warn = warn
+        # ``train()`` and ``eval()`` of a schedule-free optimizer write the weights.
+        self._has_modes = any(has_modes(x) for outer in optimizers for x in optimizer_chain(outer))
         self._checksums: dict[str, tuple[torch.dtype, int]] = {}
 
     def note(self) -> None:
         """Remember the weights."""
         reshard(self._model)  # after a forward pass, FSDP2 may hold the whole parameters
         trained = ((name, x) for name, x in self._model.named_parameters() if x.requires_grad)
-        self._checksums = {name: (x.dtype, checksum(x)) for name, x in trained}
+        # A forward pass clips these embeddings, and does so again in the next round.
+        tables = (x for x in self._model.modules() if isinstance(x, nn.Embedding | nn.EmbeddingBag))
+        clipped = {table.weight for table in tables if table.max_norm is not None}
+        self._checksums = {name: (x.dtype, checksum(x)) for name, x in trained if x not in clipped}
 
     def take_changed(self) -> str:
         """Return one that has changed since ``note``, other than by a cast, and forget them."""
@@ -47,13 +54,16 @@ class WeightWatch:
         return ""
 
     def check(self, when: str) -> None:
-        """Warn if they have changed since ``note``."""
-        if name := self.take_changed():
-            self._warn(
+        """Raise MisuseError if they have changed since ``note``."""
+        if (name := self.take_changed()) and not (self._has_modes or is_accepted(EDITS)):
+            raise MisuseError(
                 f"the script changed {name!r} {when}, but every round starts from the agreed model,"
-                " so that is lost. To prune or clip weights, do it in the loop after"
-                " optimizer.step(), at every member. To go back to an earlier round, use torchbft"
-                " continue --round"
+                " so that would be lost",
+                where="model",
+                hint="to prune or clip weights, do it in the loop after optimizer.step(), at every"
+                " member. To go back to an earlier round, use torchbft continue --round. If the"
+                f" change is only for an evaluation, undo it, or {accept_hint(EDITS)}",
+                code="weights-between-rounds",
             )
 
 
@@ -170,31 +180,3 @@ class RateWatch:
 def _rate_mark(rate: object) -> object:
     """Reading a tensor's value would wait for its device."""
     return (id(rate), rate._version) if isinstance(rate, Tensor) else rate
-
-
-class LostStateWatch:
-    """After a restart, warns of the script's objects that change in training and were not kept."""
-
-    def __init__(self, objects: Mapping[str, Any], warn: Warn) -> None:
-        self._objects = objects
-        self._warn = warn
-        self._before = {name: _fingerprint(value) for name, value in objects.items()}
-
-    def check(self) -> None:
-        """Compare them with their state when this watch began."""
-        for name, value in self._objects.items():
-            if _fingerprint(value) == self._before[name]:
-                continue
-            shared = "; to share what it trains, pass it to join as an optimizer"
-            self._warn(
-                f"{name} ({type(value).__name__}) changes during training, but torchbft did not"
-                f" restore it after the restart. Unless the script does, pass keep={{{name!r}:"
-                f" {name}}}{shared if isinstance(value, Optimizer) else ''}"
-            )
-
-
-def _fingerprint(value: Any) -> int:
-    try:
-        return pack(value.state_dict()).fingerprint()
-    except INPUT_ERRORS:
-        return 0
