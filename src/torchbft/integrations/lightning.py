@@ -26,6 +26,8 @@ try:
     from lightning.pytorch.utilities import CombinedLoader
 
     from torchbft.integrations.lightning_trainer import (
+        align_checkpoints,
+        align_validation,
         capture_callbacks,
         end_epoch_early,
         follow_run,
@@ -101,6 +103,8 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
         if stage != "fit":
             return
         _check_settings(trainer)
+        # Before Lightning restores a callback's state, whose key includes the interval.
+        align_checkpoints(trainer, self.run.training.inner_steps)
         if Rehearsal.active is not None:
             for checkpoint in trainer.checkpoint_callbacks:
                 vars(checkpoint)["dirpath"] = str(Rehearsal.active.output_directory)
@@ -154,6 +158,9 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
         swarm = self._join(
             pl_module, trainer.optimizers, schedulers, trainer.world_size, step, objects
         )
+        align_validation(trainer, self._round_length)
+        if not pl_module.automatic_optimization:  # global_step counts the steps of every optimizer
+            align_checkpoints(trainer, training.inner_steps * len(trainer.optimizers))
         loop = trainer.fit_loop
         epochs = loop.epoch_progress.current
         epochs.ready = epochs.started = epochs.processed = epochs.completed = swarm.round

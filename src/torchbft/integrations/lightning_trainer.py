@@ -97,6 +97,28 @@ class _DueInterval(int):
         return 0
 
 
+def align_checkpoints(trainer: Any, steps: int) -> None:
+    """Save only after whole rounds of so many steps. Inside one, the weights are not agreed."""
+    for checkpoint in trainer.checkpoint_callbacks:
+        if getattr(checkpoint, "_train_time_interval", None):
+            vars(checkpoint).update(_train_time_interval=None, _every_n_train_steps=steps)
+            rank_zero_warn("train_time_interval is replaced by a checkpoint after every round")
+        _round_up(checkpoint, "_every_n_train_steps", steps, "every_n_train_steps")
+
+
+def align_validation(trainer: Any, batches: int) -> None:
+    """Validate only after whole rounds of so many batches."""
+    _round_up(trainer, "val_check_batch", batches, "val_check_interval")
+
+
+def _round_up(owner: object, attribute: str, unit: int, name: str) -> None:
+    every = vars(owner).get(attribute)
+    if isinstance(every, int) and every % unit:
+        aligned = math.ceil(every / unit) * unit
+        setattr(owner, attribute, aligned)
+        rank_zero_warn(f"{name}={every} is raised to {aligned}, to get the agreed model")
+
+
 def end_epoch_early(trainer: Any) -> None:
     """Make the batch that has just ended its epoch's last, so that per-epoch schedulers step."""
     loop = trainer.fit_loop.epoch_loop

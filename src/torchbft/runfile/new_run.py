@@ -158,14 +158,24 @@ def serving_run(name: str, seed: str, members: tuple[Member, ...]) -> RunSpec:
 
 def _with_codec(run: RunSpec) -> RunSpec:
     from torchbft.tensors.compression import get_codec
+    from torchbft.tensors.compression.mask import MaskCodec
     from torchbft.tensors.compression.presets import with_codec_preset
 
     if not run.is_gossip:
-        return with_codec_preset(run)
+        run = with_codec_preset(run)
     try:
         codec = get_codec(run.aggregation.codec)
     except PreconditionError:  # reported when the run is checked
         return run
+    rounds = run.training.rounds
+    if isinstance(codec, MaskCodec) and codec.parts > rounds and not run.is_gossip:
+        raise ConfigError(
+            f"the mask has {codec.parts} parts and the run only {rounds} rounds, so some weights"
+            " would never be trained",
+            where="--codec",
+            hint="omit parts, or use more rounds",
+            code="conflicting-options",
+        )
     return replace(run, aggregation=replace(run.aggregation, codec=codec.name))
 
 

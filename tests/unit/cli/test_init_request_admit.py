@@ -209,6 +209,12 @@ def test_init_rejects_an_unknown_rule_or_codec(torchbft: Torchbft, tmp_path: Pat
     assert (aggregation.rule, aggregation.codec) == ("nnm+median", "int8")
 
 
+def test_init_rejects_a_mask_that_would_leave_weights_untrained(torchbft, tmp_path):
+    command = ("init", tmp_path / "run.toml", "--name", "a", "--private", "--codec", "mask:parts=6")
+    torchbft(*command, "--rounds", 5).assert_error("conflicting-options")
+    assert torchbft(*command, "--rounds", 6).code == 0
+
+
 @pytest.mark.parametrize("codec", ADAPTIVE_PRESETS)
 def test_init_spells_a_compressed_codec_out_and_sets_the_outer_optimizer(
     torchbft: Torchbft, tmp_path: Path, codec: str

@@ -189,11 +189,12 @@ def test_what_was_due_in_missed_rounds_happens_at_once(script):
     assert len(events["saved"]) == 3
 
 
-def test_only_evaluations_of_the_agreed_model_are_reported():
+def test_validation_and_checkpoints_move_to_the_ends_of_rounds():
     settings = {"every": 3, "val_check_interval": 3, "check_val_every_n_epoch": None}
-    _, values = with_lightning(node := node_of(), **settings)
-    assert [*values["eval"]] == [3, 6, 9, 12]
-    assert [x[2] for x in node.swarm.reports] == [values["eval"][6], values["eval"][12]]
+    events, values = with_lightning(node := node_of(), **settings)
+    assert [*values["eval"]] == [4, 8, 12]
+    assert sorted(int(name.split("=")[-1].split(".")[0]) for name in events["saved"]) == [4, 8, 12]
+    assert [x[2] for x in node.swarm.reports] == [*values["eval"].values()]
 
 
 def test_the_state_file_holds_scalars_and_survives_a_failed_write(tmp_path):

@@ -16,11 +16,17 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from torchbft.primitives.configuration import accept_hint, is_accepted
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.wording import first_few
 from torchbft.pytorch.joining.inventory import ModelInventory
 from torchbft.pytorch.round.optimizers.inner_optimizer import unwrap_scheduler
-from torchbft.pytorch.round.optimizers.optimizer_state import hookable, max_abs, optimizer_chain
+from torchbft.pytorch.round.optimizers.optimizer_state import (
+    has_scheduler,
+    hookable,
+    max_abs,
+    optimizer_chain,
+)
 from torchbft.pytorch.round.optimizers.weight_copies import (
     find_mirrors,
     has_modes,
@@ -74,8 +80,8 @@ def check_model(
     _check_owned(inventory.parameters.values(), optimizers, mirrors)
     if has_values:
         _check_values(tensors)
-    of_optimizers = _optimizer_warnings(optimizers, schedulers, is_followed=is_followed)
-    for warning in (*_model_warnings(inventory), *of_optimizers):
+    _check_modes(optimizers, is_followed=is_followed)
+    for warning in (*_model_warnings(inventory), *_optimizer_warnings(optimizers, schedulers)):
         _log.warning("%s", warning)
     if hooks is None:
         return
@@ -216,20 +222,26 @@ def _model_warnings(inventory: ModelInventory) -> Iterator[str]:
         )
 
 
-def _optimizer_warnings(
-    optimizers: Sequence[Optimizer], schedulers: Sequence[LRScheduler], *, is_followed: bool
-) -> Iterator[str]:
+def _check_modes(optimizers: Sequence[Optimizer], *, is_followed: bool) -> None:
     for optimizer in optimizers:
         inner = optimizer_chain(optimizer)[-1]
-        if has_modes(inner) and not (is_followed and is_in_train_mode(inner) is not None):
-            yield (
-                f"{type(inner).__name__} keeps its own average of the weights, which is not agreed:"
-                " optimizer.eval() replaces the agreed model with a local one. Use an optimizer"
-                " without train and eval modes, such as AdamW with a scheduler"
+        name = type(inner).__name__
+        is_known = is_followed and is_in_train_mode(inner) is not None
+        if has_modes(inner) and not (is_known or is_accepted(name)):
+            raise ConfigError(
+                f"{name} keeps its own average of the weights, which is not agreed, so"
+                " optimizer.eval() would replace the agreed model with a local one",
+                where="join",
+                hint="use an optimizer without train and eval modes, such as AdamW."
+                f" If you take the model only from torchbft export, {accept_hint(name)}",
+                code="average-not-agreed",
             )
-    # A scheduler leaves this mark. A script may set ``initial_lr`` by itself.
-    steps = (getattr(each, "step", None) for outer in optimizers for each in optimizer_chain(outer))
-    if not schedulers and any(hasattr(step, "_wrapped_by_lr_sched") for step in steps):
+
+
+def _optimizer_warnings(
+    optimizers: Sequence[Optimizer], schedulers: Sequence[LRScheduler]
+) -> Iterator[str]:
+    if not schedulers and any(map(has_scheduler, optimizers)):
         yield (
             "the optimizer has a learning-rate scheduler that join has not found, so this member"
             " cannot continue the schedule after a restart. Pass it as"

@@ -152,15 +152,19 @@ def test_a_script_that_keeps_its_own_initial_rate_has_no_scheduler(model, caplog
     assert "scheduler" not in caplog.text
 
 
-def test_an_optimizer_with_an_eval_mode_is_reported(
-    model: nn.Module, caplog: pytest.LogCaptureFixture
+def test_an_optimizer_with_an_unknown_eval_mode_is_rejected(
+    model: nn.Module, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class ScheduleFree(torch.optim.SGD):
         def train(self) -> None: ...
         def eval(self) -> None: ...
 
-    check_model(ModelInventory.of(model), [ScheduleFree(model.parameters())], [], hooks=StepHooks())
-    assert "ScheduleFree" in caplog.text
+    arguments = ModelInventory.of(model), [ScheduleFree(model.parameters())], []
+    with pytest.raises(ConfigError) as raised:
+        check_model(*arguments)
+    assert raised.value.code == "average-not-agreed"
+    monkeypatch.setenv("TORCHBFT_ACCEPT_DIFFERENCES", "ScheduleFree")
+    check_model(*arguments)
 
 
 NORMALISED: dict[str, Callable[[], nn.Module]] = {

@@ -317,11 +317,17 @@ def test_progress_below_the_rounding_step_accumulates(kind, points):
 
 
 @pytest.mark.parametrize("version", [2, 3])
-def test_schedule_free_weights_get_a_warning_only_where_they_stay_local(version, caplog):
+def test_schedule_free_weights_need_consent_only_where_they_stay_local(
+    version, caplog, monkeypatch
+):
     run, model = kept_run(version=version), build()
     optimizer = OPTIMIZERS["AdamWScheduleFree"](model.parameters())
+    if version == 2:
+        with raises(ConfigError, "average-not-agreed"):
+            torchbft.join(run, model, optimizer, link=SoloNode(run))
+        monkeypatch.setenv("TORCHBFT_ACCEPT_DIFFERENCES", "AdamWScheduleFree")
     with torchbft.join(run, model, optimizer, link=SoloNode(run)) as swarm:
-        assert len(caplog.records) == (version == 2)
+        assert not caplog.records
         swarm.begin()
         assert optimizer.param_groups[0]["train_mode"]
 

@@ -89,6 +89,31 @@ def tallied(folder, crash=None, **options):
 WHOLE = {"steps": ROUNDS * STEPS, "rounds": [*range(ROUNDS)]}
 
 
+def test_a_listed_object_that_rejects_its_state_raises_and_loses_nothing(tmp_path, monkeypatch):
+    state, *_ = tallied(tmp_path, crash=2)
+    with monkeypatch.context() as patch:
+        patch.setattr(Tally, "load_state_dict", lambda self, saved: saved["renamed"])
+        with raises(ConfigError, "not-restorable"):
+            tallied(tmp_path, resume=state)
+    assert tallied(tmp_path, resume=state)[2] == WHOLE
+
+
+def test_a_scheduler_that_join_cannot_find_stops_only_a_restart(tmp_path):
+    def train(crash=None, resume=None):
+        model, optimizer = parts()
+        hidden = [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
+        swarm = joined(tmp_path, model, optimizer, resume=resume)
+        swarm.on_round(lambda _: hidden[0].step())
+        for batch in until(swarm, swarm.batches(DATA), crash):
+            step(model, optimizer, batch)
+        swarm.leave()
+        return swarm.state
+
+    state = train(crash=2)
+    with raises(MisuseError, "schedule-started-over"):
+        train(resume=state)
+
+
 def test_kept_objects_continue_after_a_restart(tmp_path, caplog):
     (tmp_path / "unbroken").mkdir()
     _, expected, _ = tallied(tmp_path / "unbroken")

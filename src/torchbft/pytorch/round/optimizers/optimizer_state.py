@@ -87,6 +87,12 @@ def hookables(optimizer: Optimizer) -> list[Optimizer]:
     return found
 
 
+def has_scheduler(optimizer: Optimizer) -> bool:
+    """Return whether a scheduler has left its mark. A script may set ``initial_lr`` by itself."""
+    steps = (getattr(each, "step", None) for each in optimizer_chain(optimizer))
+    return any(hasattr(step, "_wrapped_by_lr_sched") for step in steps)
+
+
 def hookable(optimizer: Optimizer) -> Optimizer | None:
     """Return the first of ``hookables``, if there is one."""
     return next(iter(hookables(optimizer)), None)

@@ -88,12 +88,16 @@ class KeptObject:
     Attributes:
         value: The object.
         rewinds: A void round takes it back. A loader goes on, as its iterator does.
+        is_required: The script has listed it, so it must not start over.
         loaded_from: The inner step of the state that it was last given from a file, if any.
     """
 
-    def __init__(self, value: Stateful, files: RoundFiles, ranks: Ranks, *, rewinds: bool) -> None:
+    def __init__(
+        self, value: Stateful, files: RoundFiles, ranks: Ranks, *, is_listed: bool
+    ) -> None:
         self.value = value
-        self.rewinds = rewinds
+        self.rewinds = not is_data_source(value)
+        self.is_required = is_listed and self.rewinds
         self.files = files
         self.loaded_from: int | None = None
         self._ranks = ranks
@@ -185,10 +189,16 @@ class KeptObjects:
         """Return whether an earlier process has saved a state under this name."""
         return self._files_of(name).load(self._begun_at) is not None
 
-    def add(self, name: str, value: Stateful, *, is_new: bool = False) -> None:
-        """Keep an object from now on. Unless it ``is_new``, it gets an earlier process's state."""
+    def add(
+        self, name: str, value: Stateful, *, is_new: bool = False, is_listed: bool = False
+    ) -> None:
+        """Keep an object from now on. Unless it ``is_new``, it gets an earlier process's state.
+
+        Raises:
+            ConfigError: The object ``is_listed`` in ``keep``, and does not take that state.
+        """
         files = self._files_of(name)
-        kept = KeptObject(value, files, self._ranks, rewinds=not is_data_source(value))
+        kept = KeptObject(value, files, self._ranks, is_listed=is_listed)
         if not files.is_enabled:
             return
         self._kept[name] = kept
@@ -242,9 +252,18 @@ class KeptObjects:
     def _restore(self, name: str, inner_step: int) -> None:
         kept = self._kept[name]
         saved = kept.files.load(inner_step)
-        if saved is not None and (problem := kept.load(saved)):
-            kept.files.clear()
-            self._warn(f"the saved state of {name!r} is ignored: {problem}")
+        if saved is None or not (problem := kept.load(saved)):
+            return
+        if kept.is_required:
+            raise ConfigError(
+                f"cannot restore {name!r}: {problem}",
+                where="keep",
+                hint="start the script as it was. To let the object start over, delete the files"
+                f" keep-{name}-*.safetensors in the member's directory",
+                code="not-restorable",
+            )
+        kept.files.clear()
+        self._warn(f"the saved state of {name!r} is ignored: {problem}")
 
     def _note_start(self, name: str) -> None:
         """Report what a restart has restored, and save what a void first round returns to."""

@@ -16,6 +16,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.round.averages.kept import KeptAverages
 from torchbft.pytorch.round.averages.watch import AverageWatch
 from torchbft.pytorch.round.optimizers.inner_optimizer import has_step_count, unwrap_scheduler
+from torchbft.pytorch.round.optimizers.optimizer_state import has_scheduler
 from torchbft.pytorch.round.optimizers.plateau import needs_metric
 from torchbft.pytorch.round.script import privacy
 from torchbft.pytorch.round.script.found import FoundObjects, separate_objects
@@ -111,6 +112,7 @@ class ScriptState:
             self.averages.limit_to_steps(lambda: self.steps.count)
         is_scheduled = bool(schedulers) or any(hasattr(x, "optimizer") for x in keep.values())
         self.rates = RateWatch(() if is_scheduled else optimizers, warn)
+        self._has_hidden_scheduler = not is_scheduled and any(map(has_scheduler, optimizers))
         self.weights = WeightWatch(model, optimizers)
         self._buffers = privacy.BufferGuard(model)
         self._has_begun = False
@@ -139,7 +141,7 @@ class ScriptState:
         self._has_folder = self._ranks.broadcast(folder is not None)
         for name, value in self._keep.items():
             if not (privacy.is_accountant(value) or self._is_joined(value)):
-                self.kept.add(name, value)
+                self.kept.add(name, value, is_listed=True)
         for index, scheduler in enumerate(self._schedulers):
             is_handled = saves_plateaus if needs_metric(scheduler) else has_step_count(scheduler)
             adapter = KeptScheduler(scheduler, with_state=not is_handled)
@@ -182,6 +184,14 @@ class ScriptState:
             self._check_initial_weights()
         elif self.weights.take_changed():
             self._warn("the agreed model replaces the weights that were loaded after join")
+        if inner_step and self._has_hidden_scheduler and not self._has_begun:
+            raise MisuseError(
+                "this member joined a run in progress, but its optimizer has a scheduler that join"
+                " has not found, so the schedule would start over",
+                where="join",
+                hint="pass it as join(..., scheduler=scheduler)",
+                code="schedule-started-over",
+            )
         self.kept.begin(inner_step)
         if self.is_private:
             privacy.check_prior(self._model)
