@@ -317,9 +317,7 @@ def test_progress_below_the_rounding_step_accumulates(kind, points):
 
 
 @pytest.mark.parametrize("version", [2, 3])
-def test_schedule_free_weights_need_consent_only_where_they_stay_local(
-    version, caplog, monkeypatch
-):
+def test_schedule_free_weights_need_consent_where_they_stay_local(version, caplog, monkeypatch):
     run, model = kept_run(version=version), build()
     optimizer = OPTIMIZERS["AdamWScheduleFree"](model.parameters())
     if version == 2:

@@ -54,8 +54,8 @@ def as_in_a_run_of_four(monkeypatch):
 
 @pytest.fixture
 def own_averages(monkeypatch):
-    """Let a member keep averages of its own steps, which judging must put back."""
-    monkeypatch.setenv(ACCEPT_VARIABLE, "average,unkept")
+    """Let a member keep a queue and averages of its own steps, which judging must put back."""
+    monkeypatch.setenv(ACCEPT_VARIABLE, "average,unkept,queue")
 
 
 def linear():

@@ -1,37 +1,42 @@
 """A screened run does not train on with a script whose loss cannot judge."""
 
 import random
-from contextlib import nullcontext
 
 import pytest
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from checks import raises
 from plain_member import regression_loss, take_step
 from thread_swarm import train_members
-from torchbft.primitives.errors import MisuseError
+from torchbft.primitives.errors import MisuseError, UnfinishedError
 
 DATA = TensorDataset(torch.randn(64, 3), torch.randn(64, 3))
 SCREENED = {"screening": {}}
 
 
 def train(judge, *, is_error, members=4, has_data=True, **tables):
+    endings = []
+
     def member(index, model, join):
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
         swarm = join(model, optimizer)
         if judge is not None:
             swarm.score_with(judge)
-        with raises(MisuseError, "cannot-judge") if is_error else nullcontext():
+        try:
             for batch in swarm.batches(DATA) if has_data else (DATA[:8] for _ in swarm.steps()):
                 take_step(model, optimizer, batch, regression_loss)
-        assert is_error or swarm.over.status == "finished"
+            endings.append(swarm.over.status)
+        except MisuseError as error:
+            endings.append(error.code)
+        except UnfinishedError:  # those that raised first have left, so the run has halted
+            assert is_error
 
     models = [nn.Linear(3, 3) for _ in range(members)]
     for model in models:
         model.load_state_dict(models[0].state_dict())
     train_members(member, models, rounds=2, steps=2, **tables)
+    assert set(endings) == {"cannot-judge" if is_error else "finished"}
 
 
 def varying_loss(model, batch):
