@@ -33,6 +33,8 @@ from torchbft.protocols.round.roles.wait import Wait
 
 JUDGING_ROUNDS = 4
 """A trial can take far longer than the checks before it, but hardly so many rounds' training."""
+MAX_PACE = 8.0
+"""A judge that claims fewer steps gets at most so many times as long, since nothing checks that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +131,7 @@ class ScreeningRole(FeatureRole):
         # A slow member trains fewer steps, but has as much to judge as the others.
         steps = steps_of(state.genesis, decided)
         paces = (max(steps.values()) / steps[name] for name in silent if steps.get(name))
-        pace = max(paces, default=1.0)
+        pace = min(max(paces, default=1.0), MAX_PACE)
         training = pace * ctx.waits.usual("commit")
         needs_slow_judge = pace > 1 and len(transition.score_rows(state, decided)) <= 2 * jury.f
         return Wait(

@@ -155,6 +155,14 @@ class Notices:
             " would go on without it. torchbft report shows how many those are"
         )
 
+    def limited(self) -> None:
+        """Warn that this member's updates have to fit into a limit."""
+        self.once(
+            "this member's updates are larger than the others'. Beyond timing.size_factor times"
+            " their size it sends the rest later, and what only it trains is then learned less"
+            " well. To prevent that, agree on a larger timing.size_factor in the run file"
+        )
+
     def unchanged(self) -> None:
         """Warn that this member's update contains no parameter."""
         if self._run.rl:

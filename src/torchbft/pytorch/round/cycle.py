@@ -306,6 +306,8 @@ class RoundCycle:
             self.node.link.report_training(number, train_loss)
         if made.fault:
             self._notices.abstained(number, made.fault)
+        if submitted.start.byte_limit:
+            self._notices.limited()
         if made.is_empty:
             self._notices.unchanged()
         if made.fault:

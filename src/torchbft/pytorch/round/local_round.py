@@ -286,7 +286,7 @@ class LocalRound:
     def end_steps(self) -> None:
         """End a round's steps. With fewer than the run's, the schedulers skip the rest."""
         if self._training.has_unequal_steps:
-            self._inner.complete(self.batches // self._training.accumulate)
+            self._inner.complete()
 
     @standard_tensor_defaults()
     def run_ahead(self, start: RoundStart | None = None) -> None:
@@ -311,6 +311,8 @@ class LocalRound:
     def batch_done(self) -> None:
         """Count a batch."""
         self.batches += 1
+        if self._training.has_unequal_steps and self.batches % self._training.accumulate == 0:
+            self._inner.note_step()
 
     @standard_tensor_defaults()
     def finish(self) -> Contribution:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -19,7 +20,7 @@ from paced_link import ScriptedNode
 from plain_member import take_step
 from small_runs import run_of
 from torchbft.features.pacing.role import HOLD
-from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec, dump_run
 from torchbft.pytorch.links.base import Signals
 from torchbft.pytorch.round.overlap import EARLY_SHARE
@@ -275,3 +276,44 @@ def test_a_short_round_ends_only_after_a_whole_step(model, points):
         if count % 3 == 0:
             optimizer.step()
     assert (count, node.stopped_short) == (3, [(0, 1)])
+
+
+@pytest.mark.parametrize("epoch", [3, 7, 10, 25])
+def test_a_slow_members_per_epoch_scheduler_keeps_up_with_the_run(model, points, epoch):
+    run = make_run(private=True, short_rounds=True, rounds=40, inner_steps=10)
+    optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+    node = ScriptedNode(run, cut=dict.fromkeys(range(40), 4))
+    swarm = torchbft.join(run, model, optimizer, scheduler, private=True, link=node)
+    loader = [points[:BATCH]] * epoch
+    while not swarm.over:
+        for batch in swarm.epoch(loader):
+            take_step(model, optimizer, batch)
+        scheduler.step()
+    assert len(node.stopped_short) == 40
+    assert scheduler.last_epoch == pytest.approx(400 / epoch, abs=2)
+
+
+def test_a_slow_members_per_round_scheduler_makes_up_for_nothing(model, points):
+    run = make_run(short_rounds=True, rounds=6, inner_steps=10)
+    optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+    node = ScriptedNode(run, cut=dict.fromkeys(range(6), 4))
+    swarm = torchbft.join(run, model, optimizer, scheduler, link=node)
+    swarm.on_round(lambda _: scheduler.step())
+    for batch in swarm.batches(points):
+        take_step(model, optimizer, batch)
+    assert (len(node.stopped_short), scheduler.last_epoch) == (6, 6)
+
+
+@pytest.mark.parametrize(("short_rounds", "is_error"), [(1, False), (10, True)])
+def test_a_rate_by_hand_must_not_fall_far_behind(model, points, short_rounds, is_error):
+    run = make_run(short_rounds=True, rounds=10)
+    optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
+    node = ScriptedNode(run, cut=dict.fromkeys(range(short_rounds), 2))
+    swarm = torchbft.join(run, model, optimizer, link=node)
+    with raises(MisuseError, "schedule-behind") if is_error else nullcontext():
+        for count, batch in enumerate(swarm.batches(points)):
+            optimizer.param_groups[0]["lr"] = RATE / (1 + count)
+            take_step(model, optimizer, batch)
+    assert (swarm.round < 9) == is_error

@@ -51,7 +51,8 @@ def own_limit(state: LedgerState, name: str, timing: Timing) -> int:
     jury = jury_of(state, before)
     modest = min(_sizes(before, jury)[-2 * jury.f - 1 :])
     own = next((item.payload_length for item in before.revealed if item.author == name), 0)
-    return limit if 2 * own > (1 + size_factor(timing)) * modest else 0
+    stands_out = 2 * own > max((1 + size_factor(timing)) * modest, SMALL_BYTES)
+    return limit if stands_out else 0
 
 
 def _announced(state: LedgerState, timing: Timing) -> int:

@@ -37,6 +37,7 @@ from torchbft.pytorch.round.optimizers.optimizer_state import (
     OptimizerState,
     hookable,
 )
+from torchbft.pytorch.round.optimizers.skipped_steps import SkippedSteps
 from torchbft.pytorch.round.step_hooks import Stage, StepHooks
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.state import AgreedState
@@ -130,6 +131,7 @@ class InnerState:
         """Without the steps that a GradScaler has skipped."""
         self._initial: list[SchedulerSnapshot] = []
         """The schedulers before any fast-forwarding. Kept until a round has been observed."""
+        self._skipped = [SkippedSteps() for _ in schedulers]
         self._missed = 0
         """Rounds that were fast-forwarded since then, with the assumed cadences."""
         self._expected_counts: list[int] = []
@@ -169,16 +171,19 @@ class InnerState:
         self._start = self._before_run_ahead.schedulers
         self._agreed_step = self._before_run_ahead.agreed_step
 
-    def complete(self, steps: int) -> None:
-        """After a round of fewer steps, move per-step schedulers to the end of a full round."""
-        positions = zip(self.schedulers, self._start, self.cadences, strict=True)
-        for scheduler, start, cadence in positions:
-            if cadence > 1 and scheduler not in self._plateaus and 0 < steps < self._steps:
-                taken = step_count(scheduler) - start.count
-                if taken == 1 < steps:  # it steps once in a round, which round 0 has yet to show
-                    continue
+    def note_step(self) -> None:
+        """Count a step of a round that may end early."""
+        for skipped, ticks in zip(self._skipped, self._taken(), strict=True):
+            skipped.note_step(ticks)
+
+    def complete(self) -> None:
+        """After a round of fewer steps, move the schedulers to the end of a full round."""
+        positions = zip(self.schedulers, self._skipped, self.cadences, strict=True)
+        for scheduler, skipped, cadence in positions:
+            due = skipped.end_round(self._steps, is_per_step=cadence > 1)
+            if scheduler not in self._plateaus:
                 with suppress(ValueError):  # a OneCycleLR has reached its end
-                    _step(scheduler, round(taken * (self._steps - steps) / steps))
+                    _step(scheduler, due)
 
     def _begin(self, inner_step: int) -> None:
         if self._reset:
@@ -193,6 +198,8 @@ class InnerState:
         self._catch_up(inner_step)
         self._saved = None
         self._start = self._snapshots()
+        for skipped in self._skipped:
+            skipped.begin_round()
         self._report_unseen()
         self._save_plateaus()
         self._awaiting_step = True

@@ -111,7 +111,8 @@ class ScriptState:
         if self.is_private:
             self.averages.limit_to_steps(lambda: self.steps.count)
         is_scheduled = bool(schedulers) or any(hasattr(x, "optimizer") for x in keep.values())
-        self.rates = RateWatch(() if is_scheduled else optimizers, warn)
+        batches = run.training.rounds * run.training.inner_steps * run.training.accumulate
+        self.rates = RateWatch(() if is_scheduled else optimizers, batches, warn)
         self._has_hidden_scheduler = not is_scheduled and any(map(has_scheduler, optimizers))
         self.weights = WeightWatch(model, optimizers)
         self._buffers = privacy.BufferGuard(model)

@@ -61,8 +61,9 @@ class WeightWatch:
                 " so that would be lost",
                 where="model",
                 hint="to prune or clip weights, do it in the loop after optimizer.step(), at every"
-                " member. To go back to an earlier round, use torchbft continue --round. If the"
-                f" change is only for an evaluation, undo it, or {accept_hint(EDITS)}",
+                " member. To go back to an earlier round, use torchbft continue --round. If an"
+                " evaluation changes them, evaluate a copy of the model. If a layer only clips its"
+                f" own weights, {accept_hint(EDITS)}",
                 code="weights-between-rounds",
             )
 
@@ -124,15 +125,26 @@ _TAKE_THE_STEP = (
 )
 
 
+MAX_LAG = 0.2
+"""The share of a run by which a schedule may be behind."""
+
+
 class RateWatch:
     """Watches a learning rate that the script sets by hand, from a counter of its own.
 
     The counter is taken to be right whenever the script reads the run's step. After a restart it
     starts over, and so does the schedule, which is an error. It also runs on in a void round, and
-    misses skipped steps. Other members can cause those, so they get a warning.
+    misses skipped steps. Other members can cause those, so they get a warning, until this member is
+    so slow that its schedule is far behind.
+
+    Args:
+        optimizers: Those whose rates no known scheduler sets.
+        batches: The batches of the whole run.
+        warn: Logs a message once.
     """
 
-    def __init__(self, optimizers: Sequence[Optimizer], warn: Warn) -> None:
+    def __init__(self, optimizers: Sequence[Optimizer], batches: int, warn: Warn) -> None:
+        self._max_lag = MAX_LAG * batches
         self._optimizers = optimizers
         self._warn = warn
         self._rates: list[object] | None = None
@@ -150,8 +162,8 @@ class RateWatch:
         """Count batches that began at a position of the run.
 
         Raises:
-            MisuseError: The counter has started over, and the rate changes within a round. A change
-                between rounds is no error, because it may follow the round's number.
+            MisuseError: The counter has started over or is far behind, and the rate changes within
+                a round. A change between rounds may follow the round's number, and is no error.
         """
         if self._counted == 0 < position:
             self._has_started_over = True
@@ -166,6 +178,14 @@ class RateWatch:
                     where="learning rate",
                     hint=f"pass the scheduler to join. For a rate by hand, {_TAKE_THE_STEP}",
                     code="schedule-started-over",
+                )
+            if position - self._counted > self._max_lag and not begins_round:
+                raise MisuseError(
+                    "this member has skipped steps because it is slow or was away, but the script"
+                    " sets the learning rate without the run's step, so its schedule is far behind",
+                    where="learning rate",
+                    hint=f"pass the scheduler to join. For a rate by hand, {_TAKE_THE_STEP}",
+                    code="schedule-behind",
                 )
         self._rates = rates
         if self._is_set_by_hand and self._counted != position:
