@@ -56,3 +56,31 @@ def test_the_tuned_model_is_exported_beside_the_signed_one(tmp_path, capsys):
     assert swarm.state.root().hex() in printed.out
     torch.testing.assert_close(load_file(path), swarm.model.state_dict())
     assert main(["verify", str(plan.out)]) == 0
+
+
+@pytest.mark.parametrize("has_bias", [True, False])
+def test_a_tuned_export_has_the_class_prior_or_fails(tmp_path, capsys, has_bias):
+    plan = SwarmPlan(tmp_path / "run", "script", peers=1, rounds=2)
+    create_script_run(plan, Data(mode="private"))
+    torch.manual_seed(0)
+    inputs = torch.randn(200, 4)
+    labels = (inputs[:, 0] > 1).long()
+    model, plain = (nn.Linear(4, 2, bias=has_bias) for _ in range(2))
+    torchbft.ClassPrior(model, labels)
+
+    def loss(model, batch):
+        return nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    swarm = torchbft.join(plan.out / "run.toml", model, optimizer)
+    swarm.score_with(loss)
+    train(swarm, model, optimizer, TensorDataset(inputs, labels), loss=loss)
+    own = swarm.tune()
+    code = main(["export", str(plan.out), "--out", str(tmp_path / "own"), "--tuned"])
+    if not has_bias:
+        assert code
+        assert "[no-output-bias]" in capsys.readouterr().err
+        assert not (tmp_path / "own").exists()
+        return
+    plain.load_state_dict(load_file(tmp_path / "own" / "model.safetensors"))
+    torch.testing.assert_close(plain(inputs), own.model.eval()(inputs))

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from torchbft.pytorch.export.saved_form import ModelConfig
+    from torchbft.pytorch.tuning.stored import TunedTensors
     from torchbft.verify.signed_checkpoint import SignedCheckpoint
     from torchbft.verify.signed_ledger import SignedLedger
 
@@ -108,7 +109,7 @@ def export(
     )
     config = form.config
     local = _local_tensors(checkpoint, folders)
-    own_tensors = _tuned_tensors(checkpoint, folders) if tuned else {}
+    own_tensors, prior_biases = _tuned_tensors(checkpoint, folders) if tuned else ({}, ())
     is_dcp = file_format == ExportFormat.DCP
     targets = _targets(out := out or run_dir / "export", config, is_dcp=is_dcp)
     weights = next(iter(targets))
@@ -126,6 +127,7 @@ def export(
             for path, part in targets.items()
         }
         check_complete(layout, models.values())
+        _check_prior(prior_biases, set(local).union(*(model.names for model in models.values())))
         for path, model in models.items():
             (path if is_dcp else path.parent).mkdir(parents=True, exist_ok=True)
             (model.save_dcp if is_dcp else model.save_safetensors)(path)
@@ -219,17 +221,31 @@ def _local_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> dict[st
     )
 
 
-def _tuned_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> dict[str, Tensor]:
-    """Return those of the only member in ``folders``. There are none if tuning did not help."""
+def _tuned_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> TunedTensors:
+    """Return those of the only member in ``folders``."""
     from torchbft.pytorch.tuning.stored import load_tuned
 
     if len(folders) > 1:
         what = "each member has its own tuned model"
         raise ConfigError(what, code="local-needs-member", hint="choose one with --name")
     folder = folders[0] if folders else checkpoint.folder
-    if not (found := load_tuned(folder, checkpoint.run, checkpoint.state)):
-        print_status("tuning found nothing better, so this is the agreed model")
+    found = load_tuned(folder, checkpoint.run, checkpoint.state)
+    with_prior = ", with this site's class prior" if found.biases else ""
+    if found.tensors.keys() <= {*(found.biases or ())}:
+        print_status(f"tuning found nothing better, so this is the agreed model{with_prior}")
+    if with_prior:
+        print_status("the output bias holds the class prior, and so reveals the class shares")
     return found
+
+
+def _check_prior(biases: tuple[str, ...] | None, exported: set[str]) -> None:
+    """Raise ConfigError if a tuned model's export would predict without its class prior."""
+    if biases is None or not exported.issuperset(biases):
+        raise ConfigError(
+            "the tuned model has a class prior, but the export has no output bias to hold it",
+            code="no-output-bias",
+            hint="save own.model in your script, and add prior.shift to its logits after loading",
+        )
 
 
 def _listed(names: Sequence[str]) -> str:

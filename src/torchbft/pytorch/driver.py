@@ -20,6 +20,7 @@ from torch.utils.data import get_worker_info
 
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.classes.hook import check_priors
 from torchbft.pytorch.data import Batch, MapStyle, is_map_style
 from torchbft.pytorch.extensions.base import (
     TRAINER_PARTS,
@@ -50,7 +51,7 @@ from torchbft.pytorch.round.attacker import hooked_batch, intercept_updates
 from torchbft.pytorch.round.cycle import RoundCycle
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.round.opener import RoundOpener, uncounted_steps_error
-from torchbft.pytorch.round.optimizers.optimizer_state import optimizer_chain
+from torchbft.pytorch.round.optimizers.peak_rates import PeakRates
 from torchbft.pytorch.round.reports import Reporters
 from torchbft.pytorch.round.script.kept import Stateful
 from torchbft.pytorch.round.script.privacy import without_privacy_wrapper
@@ -100,7 +101,7 @@ class LoopDriver:
         cycle: The rounds.
         work: Turns a round's steps into an update.
         optimizers: The script's.
-        first_rates: The learning rate of each of their innermost groups, before any schedule.
+        rates: Their highest learning rates so far.
         extensions: The features' parts.
         data: Reads a round's batches.
         notices: Logs what the user should know.
@@ -162,7 +163,7 @@ class LoopDriver:
             hooks = self._step_hooks = StepHooks()
             on_failure.callback(hooks.close)
             initial = offer_model(model, optimizers, schedulers, run, ranks, folder, warn, hooks)
-            self.first_rates = _first_rates(optimizers)
+            self.rates = PeakRates(optimizers, self.folder)
             with ranks.together():
                 script = ScriptState(
                     run, self.model, optimizers, schedulers, keep, ranks, warn, hooks
@@ -310,6 +311,10 @@ class LoopDriver:
         self.cycle.script.rates.end_batches(
             self._position, batches, begins_round=not self.work.batches
         )
+        ends_round = batches >= self._batches_left()
+        self.rates.note(ends_round=ends_round)
+        if ends_round:
+            check_priors(self.model)
         self.cycle.advance(batches)
 
     def _batches_left(self) -> int:
@@ -657,12 +662,6 @@ class LoopDriver:
                 code="left-run",
             )
         self._has_looped = True
-
-
-def _first_rates(optimizers: Sequence[Optimizer]) -> list[float]:
-    """An optimizer that chooses its own rate may have none, which gives 0."""
-    groups = (group for each in optimizers for group in optimizer_chain(each)[-1].param_groups)
-    return [float(group.get("initial_lr") or group.get("lr") or 0.0) for group in groups]
 
 
 def _open_notices(run: RunSpec, peer: str, folder: Path | None, *, is_first: bool) -> Notices:

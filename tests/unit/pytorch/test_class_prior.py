@@ -5,6 +5,7 @@ import math
 import pickle
 from collections import Counter
 from contextlib import nullcontext
+from functools import partial
 
 import numpy as np
 import pytest
@@ -14,6 +15,9 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 import torchbft
+from checks import raises
+from plain_member import Member, train
+from small_runs import run_of
 from torchbft import ClassPrior
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.judging import judging
@@ -49,7 +53,7 @@ def shift_of(model, inputs):
         np.array([0, 0, 0, 1], np.uint8),
         torch.tensor([0.0, 0.0, NAN, 0.0, 1.0]),
         iter([torch.tensor(0), 0, np.int64(0), True, -100]),
-        [[0, -100, 0], [0, 1]],
+        [[0, -100], [0, 0, 1]],
     ],
     ids=["list", "array", "floats", "mixed", "tokens"],
 )
@@ -166,13 +170,203 @@ def test_a_pickled_model_does_not_hold_the_labels():
     assert len(pickled([0, 1] * 1000)) < len(pickled([0, 1])) + 100
 
 
-def test_a_table_of_targets_is_read_by_rows_and_one_hot_ones_get_a_warning(caplog):
+def test_a_table_of_targets_is_read_by_rows():
     rows = [[1, 0], [1, 1], [0, 1], [1, 0]]
     found = ClassPrior(nn.Linear(2, 2), Table(rows)).shift
     assert torch.equal(found, ClassPrior(nn.Linear(2, 2), rows).shift)
-    assert not caplog.records
-    ClassPrior(nn.Linear(2, 2), torch.eye(2))
-    assert len(caplog.records) == 1
+
+
+def test_one_hot_labels_need_their_activation():
+    indices = torch.tensor([0, 0, 0, 2])
+    labels = functional.one_hot(indices)
+    with raises(MisuseError, "invalid-labels"):
+        ClassPrior(nn.Linear(2, 3), labels)
+    softmax, sigmoid = (
+        ClassPrior(nn.Linear(2, 3), labels, activation=x).shift for x in ("softmax", "sigmoid")
+    )
+    assert torch.equal(softmax, ClassPrior(nn.Linear(2, 3), indices).shift)
+    assert sigmoid.exp().tolist() == pytest.approx([4 / 2, 1 / 5, 2 / 4])
+
+
+def test_gaps_are_skipped_in_targets_and_in_sequences_as_long_as_the_classes():
+    labels = torch.tensor([[1, -100, 0], [1, 1, -100], [0, 1, 1.0]])
+    expected = ClassPrior(nn.Linear(2, 3), labels.masked_fill(labels < 0, NAN)).shift
+    assert torch.equal(ClassPrior(nn.Linear(2, 3), labels).shift, expected)
+    as_tokens = ClassPrior(nn.Linear(2, 3), labels, activation="softmax").shift
+    assert as_tokens.softmax(0).tolist() == pytest.approx([3 / 10, 6 / 10, 1 / 10])
+
+
+def multi_labels():
+    rates = torch.tensor([0.02, 0.1, 0.5, 0.95, 0.99, 0.0])
+    return (torch.rand(300, 6, generator=torch.Generator().manual_seed(0)) < rates).float()
+
+
+def as_scipy(labels):
+    from scipy.sparse import csr_matrix
+
+    return csr_matrix(labels.numpy())
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        torch.Tensor.to_sparse,
+        torch.Tensor.numpy,
+        torch.Tensor.tolist,
+        as_scipy,
+        iter,
+        lambda labels: [row.to_sparse() for row in labels],
+    ],
+)
+def test_every_form_of_multi_labels_is_counted_and_balanced_alike(form, monkeypatch):
+    monkeypatch.setattr("torchbft.pytorch.classes.labels.BLOCK_VALUES", 100)
+    labels = multi_labels()
+    model = nn.Linear(2, 6)
+    prior = ClassPrior(model, form(labels))
+    torch.testing.assert_close(prior.shift, ((labels.sum(0) + 1) / ((1 - labels).sum(0) + 1)).log())
+
+    classes = torch.cat([labels, 1 - labels], 1).double()
+    rarest = torch.where(classes > 0, classes.sum(0), torch.inf).amin(1)
+    drawn = torch.tensor(prior.balance(range(300)).indices)
+    assert (drawn.bincount() - (rarest.max() / rarest).sqrt()).abs().max() < 1
+    seen = labels[drawn]
+    expected = ((seen.sum(0) + 1) / ((1 - seen).sum(0) + 1)).log()
+    torch.testing.assert_close(shift_of(model, torch.ones(2)), expected)
+
+
+def test_a_long_tail_does_not_multiply_the_dataset():
+    labels = torch.cat([torch.zeros(50_000), torch.arange(1, 50_001)])
+    repeats = torch.tensor(ClassPrior(nn.Linear(1, 50_001), labels).balance(labels).indices)
+    assert 4 * len(labels) < len(repeats) <= 8 * len(labels)
+
+
+class After(nn.Module):
+    def __init__(self, function, outputs=3):
+        super().__init__()
+        self.head = nn.Conv1d(2, outputs, 1)
+        self.function = function
+
+    def forward(self, inputs):
+        return self.function(self.head(inputs))
+
+
+def first_batch(model, labels, loss):
+    torch.manual_seed(0)
+    ClassPrior(model, labels)
+    loss(model(torch.randn(len(labels), 2, 4)), labels).backward()
+
+
+INDICES = torch.tensor([0, 0, 0, 0, 0, 1, 1, 0])
+BINARY = INDICES[:, None].float()
+
+
+def pooled(logits):
+    return logits.mean(2)
+
+
+@pytest.mark.parametrize(
+    "function", [lambda x: 16 * pooled(x), lambda x: pooled(x) / 2, lambda x: pooled(x.relu())]
+)
+def test_a_model_that_changes_its_logits_is_an_error(function, monkeypatch):
+    with raises(MisuseError, "prior-unfit"):
+        first_batch(After(function), INDICES, functional.cross_entropy)
+    monkeypatch.setenv("TORCHBFT_ACCEPT_DIFFERENCES", "prior")
+    first_batch(After(function), INDICES, functional.cross_entropy)
+
+
+def focal_loss(logits, labels):
+    losses = functional.cross_entropy(logits, labels, reduction="none")
+    return ((1 - (-losses).exp()) ** 2 * losses).mean()
+
+
+@pytest.mark.parametrize(
+    ("function", "loss"),
+    [
+        (pooled, functional.cross_entropy),
+        (pooled, focal_loss),
+        (pooled, partial(functional.cross_entropy, label_smoothing=0.2)),
+        (lambda x: x.amax(2), functional.cross_entropy),
+        (lambda x: x[:, :, -1].bfloat16(), functional.cross_entropy),
+        (lambda x: pooled(x).log_softmax(1), functional.nll_loss),
+        (lambda x: pooled(x).softmax(1), lambda p, y: functional.nll_loss(p.log(), y)),
+        (lambda x: pooled(x).masked_fill(torch.arange(3) == 2, -1e9), functional.cross_entropy),
+        (
+            lambda x: {"logits": functional.interpolate(x, 9, mode="linear").transpose(1, 2)},
+            lambda output, y: functional.cross_entropy(output["logits"][:, 4], y),
+        ),
+    ],
+)
+def test_usual_heads_and_losses_of_a_softmax_pass(function, loss):
+    first_batch(model := After(function), INDICES, loss)
+    assert model.head.weight.grad.any()
+
+
+@pytest.mark.parametrize(
+    ("function", "loss", "fits"),
+    [
+        (pooled, functional.binary_cross_entropy_with_logits, True),
+        (lambda x: pooled(x).sigmoid(), functional.binary_cross_entropy, True),
+        (lambda x: pooled(x).sigmoid(), functional.mse_loss, True),
+        (lambda x: x[:, :, 0], functional.mse_loss, False),
+        (lambda x: 4 * pooled(x), functional.binary_cross_entropy_with_logits, False),
+    ],
+)
+def test_one_output_needs_a_loss_on_its_sigmoid(function, loss, fits):
+    with nullcontext() if fits else raises(MisuseError, "prior-unfit"):
+        first_batch(model := After(function, outputs=1), BINARY, loss)
+        assert model.head.weight.grad.any()
+
+
+@pytest.mark.parametrize("factor", [0.25, 1, 16])
+def test_a_factor_in_the_loss_is_found_even_if_the_prior_has_only_the_layer(factor):
+    torch.manual_seed(0)
+    layer, labels = nn.Linear(4, 5), torch.arange(16) % 4
+    ClassPrior(layer, labels)
+    with nullcontext() if factor == 1 else raises(MisuseError, "prior-unfit"):
+        functional.cross_entropy(factor * layer(torch.randn(16, 4)), labels).backward()
+
+
+@pytest.mark.parametrize(
+    "loss", [functional.mse_loss, functional.l1_loss, functional.binary_cross_entropy_with_logits]
+)
+def test_batches_of_one_sample_together_show_the_kind_of_loss(loss):
+    torch.manual_seed(0)
+    layer, labels = nn.Linear(4, 1), torch.arange(12.0)[:, None] % 2
+    ClassPrior(layer, labels)
+    fits = loss is functional.binary_cross_entropy_with_logits
+    with nullcontext() if fits else raises(MisuseError, "prior-unfit"):
+        for label in labels:
+            loss(layer(torch.randn(4)), label).backward()
+
+
+def test_fractional_targets_need_their_activation():
+    with raises(MisuseError, "invalid-labels"):
+        ClassPrior(nn.Linear(2, 1), [0.2, 0.7])
+    shift = ClassPrior(nn.Linear(2, 1), [0.2, 0.7], activation="sigmoid").shift
+    assert float(shift.exp()) == pytest.approx(1.9 / 2.1)
+
+
+def test_a_prior_that_training_goes_around_is_an_error_before_the_update_leaves():
+    model = nn.Linear(2, 2)
+    ClassPrior(model, [0, 0, 1])
+    member = Member(run_of(rounds=2, samples=16), model)
+
+    def fused_loss(model, batch):
+        return functional.cross_entropy(functional.linear(batch[0], *model.parameters()), batch[1])
+
+    data = TensorDataset(torch.randn(16, 2), torch.arange(16) % 2)
+    with raises(MisuseError, "prior-unfit"):
+        train(member.swarm, model, member.optimizer, data, loss=fused_loss)
+    assert member.swarm.state.round == 0
+
+
+def test_class_indices_need_a_loss_with_a_softmax():
+    def loss(logits, labels):
+        targets = functional.one_hot(labels, 3).float()
+        return functional.binary_cross_entropy_with_logits(logits, targets)
+
+    with raises(MisuseError, "prior-unfit"):
+        first_batch(After(pooled), INDICES, loss)
 
 
 def test_the_prior_comes_before_a_networks_own_sigmoid():

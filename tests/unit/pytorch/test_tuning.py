@@ -1,6 +1,9 @@
 """After the run, a site tunes a copy of the agreed model, and keeps it only if it is better."""
 
 import copy
+import pickle
+from functools import partial
+from types import MethodType
 
 import pytest
 import torch
@@ -9,10 +12,11 @@ from torch.utils.data import DataLoader, Subset, SubsetRandomSampler, TensorData
 
 import torchbft
 from checks import raises
-from plain_member import regression_loss, take_step, train
+from plain_member import classification_loss, regression_loss, take_step, train
 from thread_swarm import train_members
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.solo import SoloNode, local_run
+from torchbft.pytorch.tuning.copies import answering_as, copy_model
 from torchbft.pytorch.tuning.samples import Samples
 
 
@@ -162,3 +166,180 @@ def test_tuning_waits_for_the_end_of_the_run():
     swarm, _, _ = joined(network())
     with swarm, raises(MisuseError, "no-tuning"):
         swarm.tune(site(0.0))
+
+
+def tuned_after(make_optimizer, factor=None):
+    """Train at one level, and return the error at another after tuning for that."""
+    run = local_run(training={"rounds": 3, "inner_steps": 20}, data={"mode": "private"})
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 1))
+    optimizer = make_optimizer(model)
+    scheduler = factor and torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
+    swarm = torchbft.join(run, model, optimizer, scheduler, link=SoloNode(run))
+    swarm.score_with(regression_loss)
+    getattr(optimizer, "train", int)()
+    for batch in swarm.batches(site(0.0)):
+
+        def closure(batch=batch):
+            model.zero_grad()
+            (loss := regression_loss(model, batch)).backward()
+            return loss
+
+        optimizer.step(closure)
+        if scheduler:
+            scheduler.step()
+    before = copy.deepcopy(model.state_dict())
+    own = swarm.tune(site(3.0))
+    torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+    return error(own.model, 3.0)
+
+
+def test_tuning_takes_the_rate_that_the_run_used_however_it_was_written():
+    def adam(rate):
+        return lambda model: torch.optim.Adam(model.parameters(), rate)
+
+    def shape(step):
+        return min(step / 10, 1.0)
+
+    as_factor = tuned_after(adam(0.05), shape)
+    assert tuned_after(adam(1.0), lambda step: 0.05 * shape(step)) == pytest.approx(as_factor, 0.05)
+    assert as_factor < 0.1
+
+
+class Split(torch.optim.Optimizer):
+    """Steps one optimizer for each layer, as libraries do that combine Muon with Adam."""
+
+    def __init__(self, model):
+        self.parts = [torch.optim.Adam(layer.parameters(), 0.05) for layer in model]
+        super().__init__([group for part in self.parts for group in part.param_groups], {})
+
+    def step(self, closure=None):
+        closure()
+        for part in self.parts:
+            part.step()
+
+
+def schedule_free(model):
+    from schedulefree import AdamWScheduleFree
+
+    return AdamWScheduleFree(model.parameters(), 0.1)
+
+
+@pytest.mark.parametrize(
+    "make", [Split, schedule_free, lambda model: torch.optim.LBFGS(model.parameters(), 0.3, 3)]
+)
+def test_tuning_goes_through_the_optimizers_own_step_and_modes(make):
+    assert tuned_after(make) < 0.5
+
+
+def one_hot_loss(model, batch):
+    targets = nn.functional.one_hot(batch[1], 3).float()
+    return nn.functional.binary_cross_entropy_with_logits(model(batch[0]), targets)
+
+
+def summed_loss(model, batch):
+    return 100 * classification_loss(model, batch)
+
+
+def kept_share(loss):
+    """Tune a model that has begun to learn three classes, at a site with two.
+
+    Returns the probability that it gives to samples of the third, over the agreed model's.
+    """
+    torch.manual_seed(0)
+    labels = torch.arange(600) % 3
+    inputs = torch.randn(600, 4) + 2 * torch.eye(3, 4)[labels]
+    model = nn.Sequential(nn.Linear(4, 16), nn.ReLU(), nn.Linear(16, 3))
+    teacher = torch.optim.Adam(model.parameters(), 0.02)
+    for _ in range(15):
+        take_step(model, teacher, (inputs, labels), loss)
+    is_own = labels < 2
+    data = TensorDataset(inputs[is_own], labels[is_own])
+    run = local_run(training={"rounds": 1, "inner_steps": 1}, data={"mode": "private"})
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    swarm = torchbft.join(run, model, optimizer, link=SoloNode(run))
+    swarm.score_with(loss)
+    train(swarm, model, optimizer, data, loss=loss)
+    if loss is one_hot_loss:
+        targets = nn.functional.one_hot(data.tensors[1], 3)
+        prior = torchbft.ClassPrior(model, targets, activation="sigmoid")
+    else:
+        prior = torchbft.ClassPrior(model, data.tensors[1])
+    own = swarm.tune(held_out=data)
+    assert own.is_tuned
+    activation = nn.Sigmoid() if loss is one_hot_loss else nn.Softmax(1)
+    with prior.disabled(), torch.no_grad():
+        before, after = (activation(x(inputs[~is_own]))[:, 2].sum() for x in (model, own.model))
+    return float(after / before)
+
+
+@pytest.mark.parametrize("loss", [classification_loss, summed_loss, one_hot_loss])
+def test_tuning_does_not_forget_a_class_that_the_site_lacks(loss, monkeypatch):
+    kept = kept_share(loss)
+    monkeypatch.setattr("torchbft.pytorch.tuning.retention._add_pull", lambda *given: given[-1])
+    assert kept > 0.95 > kept_share(loss)
+
+
+@pytest.mark.parametrize("loss", [classification_loss, one_hot_loss])
+@pytest.mark.parametrize("lacks_one", [True, False])
+def test_without_a_prior_a_site_that_lacks_a_class_keeps_the_agreed_model(loss, lacks_one):
+    inputs = site(0.0).tensors[0]
+    labels = (inputs[:, 0] > 0).long()
+    labels[-1] = 0 if lacks_one else 2
+    torch.manual_seed(0)
+    swarm, optimizer, _ = joined(model := nn.Linear(4, 3))
+    swarm.score_with(loss)
+    train(swarm, model, optimizer, TensorDataset(inputs, labels), loss=loss)
+    mirrored = TensorDataset(-inputs, labels)
+    own = swarm.tune(mirrored, held_out=mirrored)
+    assert own.tuned_loss < own.agreed_loss
+    assert (own.is_tuned, "ClassPrior" in own.doubt) == (not lacks_one, lacks_one)
+
+
+class Dispatching(nn.Module):
+    """Calls its layer through a closure in a list, which a copy still shares."""
+
+    def __init__(self):
+        super().__init__()
+        self.layer = nn.Linear(4, 1)
+        self.stages = [lambda inputs: self.layer(inputs)]
+
+    def forward(self, inputs):
+        return self.stages[0](inputs)
+
+
+def test_a_copy_that_would_predict_with_the_agreed_weights_is_an_error():
+    torch.manual_seed(0)
+    swarm, optimizer, _ = joined(model := Dispatching())
+    swarm.score_with(regression_loss)
+    train(swarm, model, optimizer, site(0.0), loss=regression_loss)
+    with raises(MisuseError, "no-tuning"):
+        swarm.tune(site(3.0))
+
+
+def test_a_rehearsals_callbacks_measure_the_tuned_model_and_save_the_agreed_one():
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
+    model[1].weight = model[0].weight
+    agreed = copy.deepcopy(model)
+    tuned = copy_model(model)
+    nn.init.ones_(tuned[0].weight)
+    inputs = torch.ones(2)
+    expected = tuned(inputs), tuned[1](inputs)
+    with answering_as(model, tuned):
+        torch.testing.assert_close((model(inputs), model[1](inputs)), expected)
+        with pytest.raises(RuntimeError):
+            model(torch.ones(3))
+        saved = pickle.loads(pickle.dumps(model))
+    for kept in (saved, model):
+        torch.testing.assert_close(kept.state_dict(), agreed.state_dict())
+
+
+def test_a_copy_computes_with_its_own_weights_even_if_forward_was_replaced():
+    model = nn.Linear(1, 1)
+    original = model.forward
+    model.forward = MethodType(lambda self, inputs: original(inputs), model)
+    model.forward = partial(lambda forward, inputs: forward(inputs), model.forward)
+    copied = copy_model(model)
+    copied.bias.data += 1
+    inputs = torch.zeros(1)
+    assert (copied(inputs), model(inputs)) == (copied.bias, model.bias)

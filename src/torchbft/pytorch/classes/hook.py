@@ -7,12 +7,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
 
+from torchbft.pytorch.classes.checks import PriorChecks
 from torchbft.pytorch.judging import is_judging
+from torchbft.tensors.layout import named_tensors
 
 
 @dataclass(eq=False)
@@ -28,15 +32,21 @@ class LogitShift:
             never negative, and otherwise 0. None if all are 0.
         is_exclusive: The outputs compete in a softmax.
         has_channels: The outputs are the second dimension, and not the last.
+        checks: Test the first training batch.
         is_public: The counts need no protection.
+        is_tuning: Passes train the model, although they run like a judge's.
+        layers: The layer that got this hook, and its copies.
     """
 
     shifts_MC: Tensor
     lacking_C: Tensor | None
     is_exclusive: bool
     has_channels: bool
+    checks: PriorChecks
     is_public: bool = False
+    is_tuning: bool = False
     is_enabled: bool = True
+    layers: WeakSet[nn.Module] = field(default_factory=WeakSet)
 
     def __call__(self, layer: nn.Module, inputs: object, logits: Tensor) -> Tensor:
         """Return the shifted logits."""
@@ -47,11 +57,19 @@ class LogitShift:
             self.lacking_C = None if self.lacking_C is None else self.lacking_C.to(logits.device)
         shape = (-1, *[1] * (logits.ndim - 2)) if self.has_channels else (-1,)
         shifted = logits + self.shifts_MC[int(layer.training)].to(logits.dtype).view(shape)
-        if self.lacking_C is None or not shifted.requires_grad:
+        if not shifted.requires_grad:
             return shifted
-        if not torch.compiler.is_compiling() and is_judging():  # a slope must be the true one
-            return shifted
-        lacking = self.lacking_C.view(shape)
+        is_eager = not torch.compiler.is_compiling()
+        needs_true_slope = is_eager and is_judging() and not self.is_tuning
+        if not needs_true_slope:
+            self.checks.has_run = True
+        if self.lacking_C is not None and not needs_true_slope:
+            shifted = self._detach_lacking(shifted, self.lacking_C.view(shape))
+        if is_eager:
+            self.checks.see_logits(layer, shifted)
+        return shifted
+
+    def _detach_lacking(self, shifted: Tensor, lacking: Tensor) -> Tensor:
         if self.is_exclusive:
             best = shifted.amax(1 if self.has_channels else -1, keepdim=True)
             is_detached = (lacking != 0) & (shifted < best)
@@ -59,9 +77,16 @@ class LogitShift:
             is_detached = lacking * shifted > 0
         return torch.where(is_detached, shifted.detach(), shifted)
 
-    def __deepcopy__(self, memo: object) -> LogitShift:
-        """Copies of the layer, such as a moving average or PEFT's, follow the same prior."""
+    def __deepcopy__(self, memo: dict[int, Any]) -> LogitShift:
+        """Copies of the layer, such as a tuned model's or PEFT's, follow the same prior."""
+        self.layers.update([memo[id(layer)] for layer in self.layers if id(layer) in memo])
         return self
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"layers": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, layers=WeakSet())
 
 
 def shifts_of(model: nn.Module) -> Iterator[tuple[nn.Module, int, LogitShift]]:
@@ -77,9 +102,40 @@ def has_prior(model: nn.Module) -> bool:
     return any(shifts_of(model))
 
 
+def check_priors(model: nn.Module) -> None:
+    """At the end of a round, raise MisuseError if training has not used one of the priors."""
+    for _, _, hook in shifts_of(model):
+        if hook.is_enabled:
+            hook.checks.end_round()
+
+
 def lacks_a_class(model: nn.Module) -> bool:
     """Return whether a model has the prior of a site that lacks a class."""
     return any(hook.lacking_C is not None for _, _, hook in shifts_of(model))
+
+
+def folded_biases(model: nn.Module) -> dict[str, Tensor] | None:
+    """Return by name the biases that would hold a model's priors, or None if a layer has none."""
+    names = {tensor: name for name, tensor in named_tensors(model).items()}
+    found = {}
+    for layer, _, hook in shifts_of(model):
+        if not hook.is_enabled:
+            continue
+        bias_C = getattr(layer, "bias", None)
+        if bias_C not in names or bias_C.shape != hook.shifts_MC.shape[1:]:
+            return None
+        found[names[bias_C]] = (bias_C.detach() + hook.shifts_MC[0].to(bias_C)).cpu()
+    return found
+
+
+@contextmanager
+def tuning(model: nn.Module) -> Iterator[None]:
+    """Let a model's priors work as in training within this context."""
+    with ExitStack() as stack:
+        for _, _, hook in shifts_of(model):
+            stack.callback(setattr, hook, "is_tuning", hook.is_tuning)
+            hook.is_tuning = True
+        yield
 
 
 @contextmanager

@@ -21,23 +21,27 @@ def width_of(layer: nn.Module) -> tuple[int, bool]:
     return 0, False
 
 
+def last_layer(model: nn.Module) -> nn.Module | None:
+    """Return the last layer with a width, if there is one."""
+    layers = [layer for _, layer in _layers(model, "model")]
+    return layers[-1] if layers else None
+
+
 def find_output_layer(model: nn.Module) -> nn.Module:
     """Return the last layer with a width.
 
     Raises:
         MisuseError: There is none, or another is as wide, as an auxiliary head is.
     """
-    layers = dict(_layers(model, "model"))
-    if not layers:
+    if (last := last_layer(model)) is None:
         raise MisuseError(
             f"the model, a {type(model).__name__}, has no layer with out_features or out_channels",
             where="ClassPrior",
             hint="set out_features on the module that returns the logits, and pass that module",
             code="no-output-layer",
         )
-    *_, last = layers.values()
     outputs, _ = width_of(last)
-    heads = [name for name, layer in layers.items() if width_of(layer)[0] == outputs]
+    heads = [name for name, layer in _layers(model, "model") if width_of(layer)[0] == outputs]
     if len(heads) > 1:
         raise MisuseError(
             f"{heads[-2]} and {heads[-1]} both have {outputs} outputs, and may give the logits",
@@ -72,6 +76,6 @@ def check_output(outputs: int, model: nn.Module, inputs: object, output: object)
             f"the model returns the shape {shapes[0]}, but the prior is on its last layer, which"
             f" has {outputs} outputs",
             where="ClassPrior",
-            hint=_REMEDY,
+            hint=f"{_REMEDY}. A fused loss, as in TRL's SFTTrainer, skips it and allows no prior",
             code="no-output-layer",
         )

@@ -20,8 +20,10 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, Subset
 
 from torchbft.primitives.errors import MisuseError
-from torchbft.pytorch.classes.counts import count_classes
+from torchbft.pytorch.classes.checks import PriorChecks
+from torchbft.pytorch.classes.counts import ClassCounts
 from torchbft.pytorch.classes.hook import LogitShift, disabling, shifts_of
+from torchbft.pytorch.classes.labels import Activation, LabelReader
 from torchbft.pytorch.classes.output_layer import check_output, find_output_layer, width_of
 
 _Sample = TypeVar("_Sample")
@@ -39,14 +41,18 @@ class ClassPrior:
 
     The output layer is the last one with ``out_features`` or ``out_channels``. With one output, or
     with a target for each, the outputs are taken to have sigmoids. Otherwise they have a softmax.
-    A label of -100 implies a softmax too, so mark a sigmoid's missing label with NaN.
+    The first training batch tests that the shift reaches the model's output unchanged, and that the
+    loss treats it as logits.
 
     Args:
         model: The model, or its output layer if that is not the last. A prior that the layer
             already has is replaced.
         labels: Each training sample's target: a class index, a mask or a sequence of those, or a
-            value from 0 to 1 for each output. It is read once. NaN and negative values are skipped.
+            value from 0 to 1 for each output, also as a sparse tensor or matrix. NaN and negative
+            values are skipped. Only ``balance`` reads it again.
         ignore_index: Another value to skip, such as 255 in a mask.
+        activation: ``"softmax"`` or ``"sigmoid"``, as the loss has it. One-hot and fractional
+            targets need this.
         public: The labels need no protection. The counts have no noise, so a member that trains
             with differential privacy may have a prior only if this is set.
 
@@ -56,7 +62,7 @@ class ClassPrior:
 
     Raises:
         MisuseError: The model has no output layer or several, or a label is no class of it. The
-            model's forward pass raises it if its outputs cannot be that layer's.
+            first training batch raises it if the prior does not fit the model or the loss.
 
     Example:
         >>> model = nn.Linear(4, 3)
@@ -71,29 +77,36 @@ class ClassPrior:
         labels: Iterable[Any],
         *,
         ignore_index: int | None = None,
+        activation: Activation | None = None,
         public: bool = False,
     ) -> None:
         self.layer = find_output_layer(model)
         outputs, has_channels = width_of(self.layer)
-        self._model = model
-        counts = count_classes(labels, outputs, 0 if has_channels else -1, ignore_index)
+        reader = LabelReader(outputs, 0 if has_channels else -1, ignore_index, activation)
+        counts = ClassCounts(labels, reader, outputs, activation)
+        checks = PriorChecks(is_exclusive=counts.is_exclusive, has_channels=has_channels)
         self._counts = counts
         self.shift = counts.log_prior()
         shifts_MC = self.shift.repeat(2, 1)
         self._hook = LogitShift(
-            shifts_MC, counts.lacking(), counts.is_exclusive, has_channels, public
+            shifts_MC, counts.lacking(), counts.is_exclusive, has_channels, checks, public
         )
         for layer, key, _ in shifts_of(self.layer):
             del layer._forward_hooks[key]
+        self._hook.layers.add(self.layer)
         self._handles = [self.layer.register_forward_hook(self._hook)]
         if model is not self.layer and outputs > 1:
             self._handles.append(model.register_forward_hook(partial(check_output, outputs)))
+        if model is not self.layer:
+            self._handles.append(model.register_forward_pre_hook(checks.before_model))
+            self._handles.append(model.register_forward_hook(checks.after_model))
 
     def balance(self, dataset: Dataset[_Sample]) -> Subset[_Sample]:
         """Return the dataset with the samples of rare classes repeated. Train and judge on that.
 
-        A class that is k times rarer than the commonest is repeated √k times. In training mode, the
-        prior is from then on that of the repeated samples. In evaluation mode it stays the site's.
+        A class that is k times rarer than the commonest is repeated √k times, or less often if the
+        dataset would grow more than eightfold. In training mode, the prior is from then on that of
+        the repeated samples. In evaluation mode it stays the site's.
 
         Args:
             dataset: The samples of ``labels``, in the same order.
@@ -127,7 +140,8 @@ class ClassPrior:
     def folded(self) -> Iterator[None]:
         """Put the prior into the output layer's bias within this context, to save both together.
 
-        Such a model is not the signed one, and reveals this site's class shares.
+        That includes the model's copies, such as the one that ``tune`` returns. Such a model is not
+        the signed one, and reveals this site's class shares.
 
         Raises:
             MisuseError: The layer has no bias.
@@ -137,10 +151,13 @@ class ClassPrior:
             >>> with ClassPrior(model, [0, 1, 1]).folded():
             ...     torch.save(model.state_dict(), "own.pt")  # doctest: +SKIP
         """
-        # PEFT may have copied the layer since, and use the copy.
-        layers = [layer for layer, _, hook in shifts_of(self._model) if hook is self._hook]
+        hook = self._hook
+        layers = (layer for layer in hook.layers if hook in layer._forward_hooks.values())
+        by_bias = {
+            id(getattr(layer, "bias", None)): layer for layer in layers
+        }  # copies may share it
         with ExitStack() as stack:
-            for layer in layers:
+            for layer in by_bias.values():
                 stack.enter_context(_adding_to_bias(layer, self.shift))
             stack.enter_context(self.disabled())
             yield

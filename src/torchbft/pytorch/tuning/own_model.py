@@ -2,33 +2,40 @@
 
 from __future__ import annotations
 
-import copy
 import logging
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
+from itertools import islice
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.wording import plural
+from torchbft.pytorch.classes.hook import folded_biases, has_prior, tuning
 from torchbft.pytorch.data import Batch, MapStyle, is_map_style
 from torchbft.pytorch.driver import LoopDriver
 from torchbft.pytorch.extensions.base import LossMeasure
 from torchbft.pytorch.extensions.observed_loop import DataChoice
 from torchbft.pytorch.loading.recent_batches import copy_batch
 from torchbft.pytorch.loading.rehearsal import Rehearsal, own_data
-from torchbft.pytorch.round.optimizers.optimizer_state import optimizer_chain
+from torchbft.pytorch.round.optimizers.optimizer_state import hookables
+from torchbft.pytorch.round.optimizers.peak_rates import PeakRates
+from torchbft.pytorch.tuning.copies import copy_model, is_faithful
+from torchbft.pytorch.tuning.lacking import count_lacking
+from torchbft.pytorch.tuning.retention import retaining_loss
 from torchbft.pytorch.tuning.samples import Samples
-from torchbft.pytorch.tuning.search import blind_spot, load_tensors, search
+from torchbft.pytorch.tuning.search import blind_spot, changing_tensors, load_tensors, search
 from torchbft.pytorch.tuning.stored import save_tuned
 
 RATE_SHARE = 0.3
-"""The share of the run's learning rate. One site's gradients are noisier than all of theirs."""
+"""The share of the run's highest learning rate. One site's gradients are noisier."""
+MAX_SCANNED_BATCHES = 1000
+"""A class that is in none of so many batches is too rare for tuning to keep it."""
 
 _log = logging.getLogger(__name__)
 
@@ -38,14 +45,14 @@ class OwnModel:
     """A site's model after ``Swarm.tune``. Its text says whether tuning helped.
 
     Attributes:
-        model: A copy of the agreed model, with the tuned weights if they are better. It shares the
-            frozen parameters with the agreed one.
+        model: A copy of the agreed model in evaluation mode, with the tuned weights if they are
+            better. It shares the frozen parameters and the class prior with the agreed one.
         is_tuned: Whether they are. Such a model is not signed.
         steps: The steps that gave the lowest held-out loss.
         agreed_loss: The agreed model's loss on the held-out samples.
         tuned_loss: The lowest that tuning has reached there.
-        doubt: Why the held-out samples cannot show whether tuning helps, or empty. The agreed
-            weights are then kept.
+        doubt: Why the held-out samples cannot show whether tuning helps, and the remedy, or empty.
+            The agreed weights are then kept.
     """
 
     model: nn.Module
@@ -68,7 +75,7 @@ class OwnModel:
         if self.tuned_loss >= self.agreed_loss:
             return kept
         if self.doubt:
-            return f"{kept}, but {self.doubt}. To tune, pass your validation set as held_out"
+            return f"{kept}, but {self.doubt}"
         return f"{kept}, which is within the noise"
 
 
@@ -97,14 +104,23 @@ def tune(
             return how.loss(model, copy_batch(batch, device))
 
     batch_size = data.batch_size or driver.run.training.batch_size
-    with _slower(driver.optimizers, driver.first_rates) as optimizers, report_if_slow("tuning"):
-        found = search(model, loss, optimizers, training, held, batch_size, max_steps)
-    doubt = blind_spot(model, found) if held_out is None else ""
+    # A framework's wrapper would expect the framework's backward pass.
+    optimizers = [own for each in driver.optimizers for own in hookables(each) or [each]]
+    tuned = copy_model(model).eval()  # until the search has ended, it is the agreed model
+    retaining = partial(retaining_loss, model, tuned, loss)
+    with _slower(driver.rates), tuning(model), report_if_slow("tuning"):
+        found = search(model, retaining, optimizers, training, held, batch_size, max_steps)
+        doubt = _forgetting(model, loss, training, batch_size) if found.weights else ""
+    if held_out is None:
+        doubt = doubt or blind_spot(model, found)
     weights = {} if doubt else found.weights
+    load_tensors(tuned, weights or changing_tensors(model))
     if driver.folder is not None:
-        save_tuned(driver.folder, driver.run, driver.cycle.position.state, weights)
-    tuned = _copy_of(model)
-    load_tensors(tuned, weights)
+        state = driver.cycle.position.state
+        save_tuned(driver.folder, driver.run, state, weights, folded_biases(tuned))
+    if weights and not is_faithful(tuned, model, lambda: loss(held.parts(batch_size)[0])):
+        why = "a copy of its model still computes with the original's weights"
+        raise _cannot_tune(why, "run torchbft export --tuned, and load that into a new model")
     losses = found.agreed_loss, found.tuned_loss
     own = OwnModel(tuned, bool(weights), found.steps, *losses, doubt)
     _log.warning("%s", own)
@@ -113,6 +129,21 @@ def tune(
         rehearsal.tuned = own.model if own.is_tuned else None
         rehearsal.loss_spread = found.loss_spread
     return own
+
+
+def _forgetting(
+    model: nn.Module, loss: Callable[[Batch], Tensor | float], training: Samples, batch_size: int
+) -> str:
+    """Return why tuning would unlearn what the others have taught, if so. A prior prevents that."""
+    if has_prior(model):
+        return ""
+    count = min(math.ceil(len(training.positions) / batch_size) + 1, MAX_SCANNED_BATCHES)
+    if not (lacking := count_lacking(model, loss, islice(training.endless(batch_size), count))):
+        return ""
+    return (
+        f"this site lacks {lacking:,} of the classes, which tuning would forget. To tune, call"
+        " torchbft.ClassPrior(model, train_labels) first"
+    )
 
 
 def _cannot_tune(why: str, hint: str) -> MisuseError:
@@ -154,25 +185,11 @@ def _samples(data: DataChoice, how: LossMeasure, held_out: MapStyle | None) -> t
 
 
 @contextmanager
-def _slower(optimizers: Sequence[Optimizer], rates: Sequence[float]) -> Iterator[list[Optimizer]]:
-    """Yield the innermost optimizers at a constant rate. A schedule may have ended at 0."""
-    inner = [optimizer_chain(optimizer)[-1] for optimizer in optimizers]
-    groups = [group for optimizer in inner for group in optimizer.param_groups]
+def _slower(rates: PeakRates) -> Iterator[None]:
+    """Set constant rates. A schedule may have begun or ended at 0."""
     with ExitStack() as stack:
-        for group, rate in zip(groups, rates, strict=False):
+        for group, rate in zip(rates.groups(), rates.highest(), strict=True):
             if rate:
                 stack.callback(group.update, lr=group["lr"])
                 group["lr"] = RATE_SHARE * rate
-        yield inner
-
-
-def _copy_of(model: nn.Module) -> nn.Module:
-    """Share the frozen parameters, and objects such as loggers, which may not allow a copy."""
-    shared: dict[int, object] = {id(x): x for x in model.parameters() if not x.requires_grad}
-    for module in model.modules():
-        for value in vars(module).values():
-            if isinstance(value, Tensor):
-                shared[id(value)] = value.detach().clone()  # it may be the result of a forward pass
-            elif not (callable(value) or isinstance(value, dict | list | tuple | set)):
-                shared[id(value)] = value
-    return copy.deepcopy(model, shared)
+        yield

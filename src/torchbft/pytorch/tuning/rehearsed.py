@@ -17,7 +17,8 @@ from torchbft.pytorch.classes.hook import has_prior
 from torchbft.pytorch.data import MapStyle, is_map_style
 from torchbft.pytorch.driver import LoopDriver
 from torchbft.pytorch.loading.rehearsal import Rehearsal, class_labels
-from torchbft.pytorch.tuning.search import changing_tensors, load_tensors, restoring
+from torchbft.pytorch.tuning.copies import answering_as
+from torchbft.pytorch.tuning.search import restoring
 
 MAX_LABELS = 500
 """The class shares are estimated from so many samples."""
@@ -51,13 +52,10 @@ def measure_site(rehearsal: Rehearsal, driver: LoopDriver) -> SiteFacts:
 
 
 def _evaluate(rehearsal: Rehearsal, driver: LoopDriver, tuned: nn.Module) -> dict[str, float]:
-    """The script's callbacks know only its own model, so that gets the tuned weights meanwhile."""
     last_round = driver.cycle.position.state.round - 1
-    with redirect_stdout(io.StringIO()):
-        with restoring(driver.model):
-            load_tensors(driver.model, changing_tensors(tuned))
-            values = {**rehearsal.evaluate(), **driver.cycle.evaluations.measure(last_round)}
-        driver.cycle.evaluations.measure(last_round)  # a callback may have saved the model
+    model = driver.model
+    with redirect_stdout(io.StringIO()), restoring(model), answering_as(model, tuned):
+        values = {**rehearsal.evaluate(), **driver.cycle.evaluations.measure(last_round)}
     return {name: value for name, value in values.items() if math.isfinite(value)}
 
 

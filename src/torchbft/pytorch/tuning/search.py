@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -16,6 +18,8 @@ from torchbft.pytorch.classes.hook import lacks_a_class
 from torchbft.pytorch.data import Batch
 from torchbft.pytorch.judging import judging
 from torchbft.pytorch.randomness import seeding
+from torchbft.pytorch.round.optimizers.optimizer_state import optimizer_chain
+from torchbft.pytorch.round.optimizers.weight_copies import has_modes
 from torchbft.pytorch.tuning.samples import MIN_PARTS, Samples
 from torchbft.tensors.layout import named_tensors
 
@@ -30,6 +34,8 @@ BLANK_SCALE = 1e-3
 """A blank model has its trained parameters multiplied by this. Zero could make a norm 0."""
 MEMORIZED = 0.01
 """A model has memorized samples on which its loss is below this share of a blank model's."""
+
+_HOLD_OUT = "To tune, pass your validation set as held_out"
 
 Weights = dict[str, Tensor]
 
@@ -88,9 +94,9 @@ def search(
 def blind_spot(model: nn.Module, found: Search) -> str:
     """Return why samples that the run has trained on cannot show whether tuning harms, if so."""
     if lacks_a_class(model):
-        return "this site lacks a class, which tuning can forget"
+        return f"this site lacks a class, which tuning can forget. {_HOLD_OUT}"
     if 0 <= found.agreed_loss < MEMORIZED * found.blank_loss < math.inf:
-        return "the run has memorized these samples, so tuning may only overfit them"
+        return f"the run has memorized these samples, so tuning may only overfit them. {_HOLD_OUT}"
     return ""
 
 
@@ -131,13 +137,38 @@ def _take_step(
     optimizers: Sequence[Optimizer],
     batch: Batch,
 ) -> None:
+    """Take a step. An optimizer with modes is in training mode only meanwhile."""
+    latest: tuple[int, Tensor | float] | None = None
+
+    @torch.enable_grad()
+    def closure() -> Tensor | float:
+        """Compute the gradient, unless the weights are still those of the last call."""
+        nonlocal latest
+        version = sum(parameter._version for parameter in model.parameters())
+        if latest is None or latest[0] != version:
+            model.zero_grad()
+            latest = version, loss(batch)
+            if _is_usable(latest[1]):
+                torch.autograd.backward(cast(Tensor, latest[1]))
+        return latest[1]
+
     model.train()
-    model.zero_grad()
-    value = loss(batch)
-    if isinstance(value, Tensor) and value.requires_grad and value.isfinite():
-        torch.autograd.backward(value)
+    with ExitStack() as stack:
+        for wrapped in (each for outer in optimizers for each in optimizer_chain(outer)):
+            if has_modes(wrapped):
+                cast(Any, wrapped).train()
+                stack.callback(cast(Any, wrapped).eval)
+        if not _is_usable(closure()):
+            return
         for optimizer in optimizers:
-            optimizer.step()
+            # Several optimizers share one gradient, which a closure would compute again.
+            takes_closure = "closure" in inspect.signature(optimizer.step).parameters
+            arguments: list[Any] = [closure] if takes_closure and len(optimizers) == 1 else []
+            optimizer.step(*arguments)
+
+
+def _is_usable(value: Tensor | float) -> bool:
+    return isinstance(value, Tensor) and value.requires_grad and bool(value.isfinite())
 
 
 @torch.no_grad()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -20,20 +21,38 @@ _KIND = "tuned"
 
 
 class _TunedHeader(FileHeader):
-    """``root`` is that of the agreed model that was tuned."""
+    """Which model was tuned, and where its class prior is.
+
+    Attributes:
+        root: That of the agreed model.
+        biases: The tensors that hold the class prior. None if the model has no place for it.
+    """
 
     root: bytes
+    biases: tuple[str, ...] | None = ()
+
+
+class TunedTensors(NamedTuple):
+    """What differs from the agreed model. ``biases`` is as in the file's header."""
+
+    tensors: dict[str, Tensor]
+    biases: tuple[str, ...] | None
 
 
 def save_tuned(
-    folder: Path, run: RunSpec, state: AgreedState, tensors: Mapping[str, Tensor]
+    folder: Path,
+    run: RunSpec,
+    state: AgreedState,
+    tensors: Mapping[str, Tensor],
+    biases: Mapping[str, Tensor] | None,
 ) -> None:
-    """Save what tuning has made of an agreed model. Without tensors, that model was kept."""
-    entries = {name: TensorEntry.of(tensor) for name, tensor in tensors.items()}
-    write_tensors(folder / TUNED_FILE, _KIND, _TunedHeader(run.run_id, state.root()), entries)
+    """Save what tuning has made of an agreed model. ``biases`` is from ``folded_biases``."""
+    entries = {name: TensorEntry.of(x) for name, x in {**tensors, **(biases or {})}.items()}
+    header = _TunedHeader(run.run_id, state.root(), None if biases is None else tuple(biases))
+    write_tensors(folder / TUNED_FILE, _KIND, header, entries)
 
 
-def load_tuned(folder: Path, run: RunSpec, state: AgreedState) -> dict[str, Tensor]:
+def load_tuned(folder: Path, run: RunSpec, state: AgreedState) -> TunedTensors:
     """Return what ``save_tuned`` got.
 
     Raises:
@@ -49,4 +68,4 @@ def load_tuned(folder: Path, run: RunSpec, state: AgreedState) -> dict[str, Tens
             hint="call swarm.tune() after the loop, and export without --round or --best",
             code="not-tuned",
         )
-    return {name: saved.whole(name) for name in saved.forms}
+    return TunedTensors({name: saved.whole(name) for name in saved.forms}, saved.header.biases)
