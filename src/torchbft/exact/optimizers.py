@@ -50,7 +50,8 @@ def replace_step(optimizer: Optimizer) -> None:
         return with_hooks(self, *args, **kwargs)
 
     # With _opt_called, this replaces the wrapper through which a scheduler checks the call order.
-    vars(step)["_wrapped_by_lr_sched"] = True
+    if hasattr(optimizer.step, "_wrapped_by_lr_sched"):
+        vars(step)["_wrapped_by_lr_sched"] = True
     vars(optimizer)["step"] = MethodType(step, optimizer)
 
 

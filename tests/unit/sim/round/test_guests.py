@@ -34,6 +34,12 @@ def seated(guests, version=LATEST_VERSION):
     return harness, churn
 
 
+def with_vanishing_guests():
+    """Simulate a seed in which guests vanish during audits, which exclude short rounds."""
+    features = [name for name in feature_fuzz.parse_features("all") if name != "short_rounds"]
+    return feature_fuzz.run(20155, 4, 1, features)
+
+
 def play_more(harness, rounds):
     play(harness, in_round(harness, harness.state.current.number + rounds))
 
@@ -134,7 +140,7 @@ def test_a_successor_inherits_the_account():
 
 @pytest.mark.slow
 def test_a_run_ends_once_a_vanished_guest_has_forfeited_its_audit():
-    result = feature_fuzz.run(20155, 4, 1, feature_fuzz.parse_features("all"))
+    result = with_vanishing_guests()
     assert (result.safety_violations, result.liveness_failures) == ([], [])
     assert {*result.named} & {*feature_fuzz.GUESTS}
 
@@ -142,7 +148,7 @@ def test_a_run_ends_once_a_vanished_guest_has_forfeited_its_audit():
 @pytest.mark.slow
 def test_the_simulator_notices_a_conviction_before_the_silence_limit(monkeypatch):
     monkeypatch.setattr(cases, "_after_silence", cases._fail)
-    result = feature_fuzz.run(20155, 4, 1, feature_fuzz.parse_features("all"))
+    result = with_vanishing_guests()
     assert any("long silence" in text for text in result.safety_violations)
 
 
