@@ -61,7 +61,7 @@ else:
     from transformers import Trainer, TrainingArguments
     from torchbft.integrations.huggingface import SwarmCallback
     class Model(torch.nn.Module):
-        def forward(self, x, labels): return {"loss": cross_entropy(net(x), labels)}
+        def forward(self, x, labels): return {"loss": cross_entropy(self.net(x), labels)}
     model = Model()
     model.net = net
     settings = {"learning_rate": 0.01, "per_device_train_batch_size": 32, "eval_strategy": "epoch"}

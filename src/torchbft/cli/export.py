@@ -233,8 +233,6 @@ def _tuned_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> TunedTe
     with_prior = ", with this site's class prior" if found.biases else ""
     if found.tensors.keys() <= {*(found.biases or ())}:
         print_status(f"tuning found nothing better, so this is the agreed model{with_prior}")
-    if with_prior:
-        print_status("the output bias holds the class prior, and so reveals the class shares")
     return found
 
 
@@ -246,6 +244,8 @@ def _check_prior(biases: tuple[str, ...] | None, exported: set[str]) -> None:
             code="no-output-bias",
             hint="save own.model in your script, and add prior.shift to its logits after loading",
         )
+    if biases:
+        print_status("the output bias holds the class prior, and so reveals the class shares")
 
 
 def _listed(names: Sequence[str]) -> str:

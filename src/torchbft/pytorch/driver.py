@@ -102,6 +102,7 @@ class LoopDriver:
         work: Turns a round's steps into an update.
         optimizers: The script's.
         rates: Their highest learning rates so far.
+        held_in_eval: The modules that the script keeps in evaluation mode while it trains.
         extensions: The features' parts.
         data: Reads a round's batches.
         notices: Logs what the user should know.
@@ -164,6 +165,7 @@ class LoopDriver:
             on_failure.callback(hooks.close)
             initial = offer_model(model, optimizers, schedulers, run, ranks, folder, warn, hooks)
             self.rates = PeakRates(optimizers, self.folder)
+            self.held_in_eval: list[nn.Module] = []
             with ranks.together():
                 script = ScriptState(
                     run, self.model, optimizers, schedulers, keep, ranks, warn, hooks
@@ -315,6 +317,8 @@ class LoopDriver:
         self.rates.note(ends_round=ends_round)
         if ends_round:
             check_priors(self.model)
+            if self.model.training:
+                self.held_in_eval = [each for each in self.model.modules() if not each.training]
         self.cycle.advance(batches)
 
     def _batches_left(self) -> int:

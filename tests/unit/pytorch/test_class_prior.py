@@ -323,20 +323,115 @@ def test_a_factor_in_the_loss_is_found_even_if_the_prior_has_only_the_layer(fact
     layer, labels = nn.Linear(4, 5), torch.arange(16) % 4
     ClassPrior(layer, labels)
     with nullcontext() if factor == 1 else raises(MisuseError, "prior-unfit"):
-        functional.cross_entropy(factor * layer(torch.randn(16, 4)), labels).backward()
+        logits = layer(torch.randn(16, 4)).mul_(factor)
+        functional.cross_entropy(logits, labels, label_smoothing=0.1).backward()
 
 
 @pytest.mark.parametrize(
-    "loss", [functional.mse_loss, functional.l1_loss, functional.binary_cross_entropy_with_logits]
+    ("loss", "fits"),
+    [
+        (lambda x, y: (x - y).square().sum(), False),
+        (lambda x, y: (x - y).abs().sum(), False),
+        (lambda x, y: (functional.softplus(x) - x * y).sum(), True),
+    ],
 )
-def test_batches_of_one_sample_together_show_the_kind_of_loss(loss):
+def test_batches_of_one_sample_together_show_the_kind_of_a_hand_written_loss(loss, fits):
     torch.manual_seed(0)
     layer, labels = nn.Linear(4, 1), torch.arange(12.0)[:, None] % 2
     ClassPrior(layer, labels)
-    fits = loss is functional.binary_cross_entropy_with_logits
     with nullcontext() if fits else raises(MisuseError, "prior-unfit"):
         for label in labels:
             loss(layer(torch.randn(4)), label).backward()
+
+
+def ctc_loss(logits, labels):
+    frames = logits.log_softmax(1)[:, None]
+    return functional.ctc_loss(frames, labels[None, 5:7], [len(frames)], [2])
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        ctc_loss,
+        functional.multi_margin_loss,
+        lambda logits, labels: (logits - functional.one_hot(labels, 3)).square().mean(),
+    ],
+)
+def test_a_loss_that_takes_no_log_odds_of_the_labels_is_an_error(loss):
+    with raises(MisuseError, "prior-unfit"):
+        first_batch(After(pooled), INDICES, loss)
+
+
+def test_one_term_of_a_loss_that_fits_is_enough_but_a_metric_is_none():
+    def distilling(logits, labels):
+        return functional.cross_entropy(logits, labels) - (logits / 4).log_softmax(1).mean()
+
+    def scaled(logits, labels):
+        logits.softmax(1).max(1)
+        return functional.cross_entropy(logits / 4, labels)
+
+    first_batch(After(pooled), INDICES, distilling)
+    with raises(MisuseError, "prior-unfit"):
+        first_batch(After(pooled), INDICES, scaled)
+
+
+def test_heads_that_are_added_up_cannot_each_have_a_prior():
+    heads = [nn.Linear(2, 3) for _ in range(2)]
+    for head in heads:
+        ClassPrior(head, INDICES)
+    inputs = torch.ones(len(INDICES), 2)
+    with raises(MisuseError, "prior-unfit"):
+        functional.cross_entropy(heads[0](inputs) + heads[1](inputs), INDICES).backward()
+
+
+def test_an_identity_after_a_scale_takes_the_prior():
+    model = nn.Sequential(After(lambda x: 16 * pooled(x)), final := nn.Identity())
+    final.out_features = 3
+    prior = ClassPrior(final, INDICES)
+    inputs = torch.randn(len(INDICES), 2, 4)
+    functional.cross_entropy(model(inputs), INDICES).backward()
+    torch.testing.assert_close(model(inputs), model[0](inputs) + prior.shift)
+
+
+@pytest.mark.parametrize("compiles", [False, True])
+def test_the_followed_logits_of_a_first_batch_act_as_ordinary_tensors(compiles):
+    layer = nn.Linear(2, 3)
+    ClassPrior(layer, INDICES)
+    inputs = torch.ones(len(INDICES), 2)
+
+    def loss(logits):
+        return functional.cross_entropy(logits.float(), INDICES)
+
+    logits = layer(inputs)
+    assert repr(logits).startswith("tensor(")
+    assert type(pickle.loads(pickle.dumps(logits))) is type(logits.detach()) is torch.Tensor
+    (torch.compile(loss, backend="aot_eager", fullgraph=True) if compiles else loss)(
+        logits
+    ).backward()
+    assert type(layer(inputs)) is torch.Tensor
+
+
+def test_folding_into_a_bias_that_an_adapter_omits_is_an_error():
+    model = nn.Sequential(nn.Linear(2, 4), nn.Linear(4, 3).requires_grad_(False))
+    with raises(MisuseError, "no-output-bias"), ClassPrior(model, INDICES).folded():
+        pass
+
+
+def test_a_copy_of_a_folded_model_has_the_prior_once():
+    model = nn.Linear(2, 3)
+    with ClassPrior(model, INDICES).folded():
+        copied = copy.deepcopy(model)
+    torch.testing.assert_close(copied(torch.ones(2)), model(torch.ones(2)))
+
+
+def test_a_prior_that_was_replaced_with_its_layer_is_an_error():
+    model = nn.Sequential(nn.Linear(2, 2))
+    ClassPrior(model, [0, 0, 1])
+    model[0] = nn.Linear(2, 2)
+    member = Member(run_of(rounds=2, samples=16), model)
+    data = TensorDataset(torch.randn(16, 2), torch.arange(16) % 2)
+    with raises(MisuseError, "prior-unfit"):
+        train(member.swarm, model, member.optimizer, data)
 
 
 def test_fractional_targets_need_their_activation():

@@ -3,7 +3,7 @@
 import copy
 import pickle
 from functools import partial
-from types import MethodType
+from types import MethodType, SimpleNamespace
 
 import pytest
 import torch
@@ -280,12 +280,22 @@ def test_tuning_does_not_forget_a_class_that_the_site_lacks(loss, monkeypatch):
     assert kept > 0.95 > kept_share(loss)
 
 
-@pytest.mark.parametrize("loss", [classification_loss, one_hot_loss])
-@pytest.mark.parametrize("lacks_one", [True, False])
-def test_without_a_prior_a_site_that_lacks_a_class_keeps_the_agreed_model(loss, lacks_one):
+def smooth_loss(model, batch):
+    return nn.functional.cross_entropy(model(batch[0]), batch[1], label_smoothing=0.2)
+
+
+def focal_loss(model, batch):
+    errors = (model(batch[0]).sigmoid() - nn.functional.one_hot(batch[1], 3)).abs()
+    return -(errors**2 * (1 - errors).log()).mean()
+
+
+@pytest.mark.parametrize("loss", [classification_loss, smooth_loss, one_hot_loss, focal_loss])
+@pytest.mark.parametrize("count", [0, 1, 30])
+def test_without_a_prior_a_site_that_lacks_a_class_keeps_the_agreed_model(loss, count):
+    lacks_one = count < 30
     inputs = site(0.0).tensors[0]
     labels = (inputs[:, 0] > 0).long()
-    labels[-1] = 0 if lacks_one else 2
+    labels[:count] = 2
     torch.manual_seed(0)
     swarm, optimizer, _ = joined(model := nn.Linear(4, 3))
     swarm.score_with(loss)
@@ -297,15 +307,15 @@ def test_without_a_prior_a_site_that_lacks_a_class_keeps_the_agreed_model(loss, 
 
 
 class Dispatching(nn.Module):
-    """Calls its layer through a closure in a list, which a copy still shares."""
+    """Calls its layer through a closure in another object, which a copy still shares."""
 
     def __init__(self):
         super().__init__()
         self.layer = nn.Linear(4, 1)
-        self.stages = [lambda inputs: self.layer(inputs)]
+        self.stages = SimpleNamespace(first=lambda inputs: self.layer(inputs))
 
     def forward(self, inputs):
-        return self.stages[0](inputs)
+        return self.stages.first(inputs)
 
 
 def test_a_copy_that_would_predict_with_the_agreed_weights_is_an_error():
@@ -315,6 +325,46 @@ def test_a_copy_that_would_predict_with_the_agreed_weights_is_an_error():
     train(swarm, model, optimizer, site(0.0), loss=regression_loss)
     with raises(MisuseError, "no-tuning"):
         swarm.tune(site(3.0))
+
+
+class Recording(nn.Module):
+    """Keeps activations through a hook, and holds one layer in evaluation mode."""
+
+    def __init__(self):
+        super().__init__()
+        self.norm = nn.BatchNorm1d(4).eval()
+        self.layer = nn.Linear(4, 1)
+        self.seen = []
+        self.layer.register_forward_hook(lambda _, __, output: self.seen.append(output))
+
+    def forward(self, inputs):
+        self.seen.clear()
+        self.layer(self.norm(inputs))
+        return self.seen[0].squeeze()
+
+
+def test_tuning_copes_with_hooks_frozen_statistics_and_few_samples():
+    def loss(model, batch):
+        assert model(batch[0]).shape == batch[1][:, 0].shape
+        return nn.functional.mse_loss(model(batch[0]), batch[1][:, 0])
+
+    torch.manual_seed(0)
+    swarm, optimizer, _ = joined(model := Recording())
+    swarm.score_with(loss)
+    train(swarm, model, optimizer, site(0.0), loss=loss)
+    few = TensorDataset(*site(3.0)[:12])
+    own = swarm.tune(few, few)
+    assert loss(own.model, few.tensors).item() == pytest.approx(own.tuned_loss, rel=1e-4)
+    assert own.is_tuned
+    assert not own.model.norm.running_mean.any()
+
+
+def test_a_loss_without_a_gradient_cannot_tune():
+    swarm, optimizer, _ = joined(model := nn.Linear(4, 1))
+    swarm.score_with(lambda model, batch: regression_loss(model, batch).item())
+    train(swarm, model, optimizer, site(0.0), loss=regression_loss)
+    with raises(MisuseError, "no-tuning"):
+        swarm.tune()
 
 
 def test_a_rehearsals_callbacks_measure_the_tuned_model_and_save_the_agreed_one():
@@ -327,6 +377,7 @@ def test_a_rehearsals_callbacks_measure_the_tuned_model_and_save_the_agreed_one(
     expected = tuned(inputs), tuned[1](inputs)
     with answering_as(model, tuned):
         torch.testing.assert_close((model(inputs), model[1](inputs)), expected)
+        torch.testing.assert_close(model.forward(inputs), expected[0])
         with pytest.raises(RuntimeError):
             model(torch.ones(3))
         saved = pickle.loads(pickle.dumps(model))

@@ -129,5 +129,3 @@ def _notes(comparison: Comparison, races: dict[PeerId, Race]) -> Iterator[str]:
             failures.setdefault(reason, []).append(comparison.site_name(name))
     for reason, names in failures.items():
         yield f"no tuned model could be measured at {', '.join(names)}: {reason}"
-    if any(comparison.facts(name).tuned for name in races):
-        yield "on_round also ran with the tuned weights, so a best model that it saves may be tuned"

@@ -24,6 +24,8 @@ from torchbft.pytorch.classes.labels import (
 
 MAX_GROWTH = 8
 """Repeating rare classes makes a dataset at most so many times as long."""
+FEW_LABELS = 10
+"""A site cannot teach a class of which it has fewer labels, and far fewer than of others."""
 
 _ROUNDING = 1e-6
 
@@ -112,6 +114,13 @@ class ClassCounts:
         lacking_C = has_positives_C - (1 if self.is_exclusive else has_negatives_C)
         return lacking_C if lacking_C.any() else None
 
+    def scarce(self) -> Tensor:
+        """Return whether each output has hardly any positive target, or any negative one."""
+        positives_C, negatives_C = self._totals
+        if self.is_exclusive:
+            return is_scarce(positives_C, positives_C.mean())
+        return is_scarce(positives_C.minimum(negatives_C), (positives_C + negatives_C) / 2)
+
     def repeats(self) -> Tensor:
         """Return how often to draw each sample, by the square root of its rarest class's rarity.
 
@@ -176,6 +185,11 @@ class ClassCounts:
 
     def _zeros(self) -> Tensor:
         return torch.zeros(self._outputs, dtype=torch.float64)
+
+
+def is_scarce(counts_C: Tensor, equal_share: Tensor | float) -> Tensor:
+    """Return whether each class has hardly any label. ``equal_share`` is their mean count."""
+    return (counts_C < FEW_LABELS) & (counts_C <= equal_share / 4)
 
 
 def _never_negative(block: LabelBlock) -> tuple[Tensor, Tensor]:

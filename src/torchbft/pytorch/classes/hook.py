@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 from weakref import WeakSet
 
@@ -30,22 +30,26 @@ class LogitShift:
     Attributes:
         lacking_C: -1 for an output that is never positive at this site, 1 for a sigmoid that is
             never negative, and otherwise 0. None if all are 0.
+        is_scarce_C: The outputs of which the site has hardly any label. Tuning leaves them alone.
         is_exclusive: The outputs compete in a softmax.
         has_channels: The outputs are the second dimension, and not the last.
         checks: Test the first training batch.
         is_public: The counts need no protection.
         is_tuning: Passes train the model, although they run like a judge's.
+        is_folded: The layers' biases hold the prior for the moment.
         layers: The layer that got this hook, and its copies.
     """
 
     shifts_MC: Tensor
     lacking_C: Tensor | None
+    is_scarce_C: Tensor
     is_exclusive: bool
     has_channels: bool
     checks: PriorChecks
     is_public: bool = False
     is_tuning: bool = False
     is_enabled: bool = True
+    is_folded: bool = False
     layers: WeakSet[nn.Module] = field(default_factory=WeakSet)
 
     def __call__(self, layer: nn.Module, inputs: object, logits: Tensor) -> Tensor:
@@ -79,6 +83,8 @@ class LogitShift:
 
     def __deepcopy__(self, memo: dict[int, Any]) -> LogitShift:
         """Copies of the layer, such as a tuned model's or PEFT's, follow the same prior."""
+        if self.is_folded:  # the copy's bias keeps the prior
+            return replace(self, layers=WeakSet())
         self.layers.update([memo[id(layer)] for layer in self.layers if id(layer) in memo])
         return self
 
@@ -107,6 +113,10 @@ def check_priors(model: nn.Module) -> None:
     for _, _, hook in shifts_of(model):
         if hook.is_enabled:
             hook.checks.end_round()
+    for module in model.modules():  # its output layer may have been replaced, with the prior
+        for method in module._forward_hooks.values():
+            if isinstance(checks := getattr(method, "__self__", None), PriorChecks):
+                checks.end_round()
 
 
 def lacks_a_class(model: nn.Module) -> bool:
@@ -116,15 +126,16 @@ def lacks_a_class(model: nn.Module) -> bool:
 
 def folded_biases(model: nn.Module) -> dict[str, Tensor] | None:
     """Return by name the biases that would hold a model's priors, or None if a layer has none."""
-    names = {tensor: name for name, tensor in named_tensors(model).items()}
+    tensors = named_tensors(model)
     found = {}
     for layer, _, hook in shifts_of(model):
         if not hook.is_enabled:
             continue
         bias_C = getattr(layer, "bias", None)
-        if bias_C not in names or bias_C.shape != hook.shifts_MC.shape[1:]:
+        names = [name for name, tensor in tensors.items() if tensor is bias_C]  # it may be tied
+        if bias_C is None or not names or bias_C.shape != hook.shifts_MC.shape[1:]:
             return None
-        found[names[bias_C]] = (bias_C.detach() + hook.shifts_MC[0].to(bias_C)).cpu()
+        found[names[0]] = (bias_C.detach() + hook.shifts_MC[0].to(bias_C)).cpu()
     return found
 
 

@@ -23,6 +23,7 @@ _REMEDY = (
     "pass each training sample's target as the loss gets it: a class index, a mask of those, or a"
     " value from 0 to 1 for each output"
 )
+_OR_INDICES = f'{_REMEDY}. For sequences of class indices, pass activation="softmax"'
 
 
 class Entries(NamedTuple):
@@ -99,8 +100,9 @@ class LabelReader:
             return True
         values = block.values() if block.is_sparse else block
         is_known = self._is_known(values)
-        if self._has_softmax and not is_known.all():  # probabilities have no gaps
-            return True
+        if self._has_softmax:  # probabilities have no gaps, and add up to 1
+            positions = block.numel() / self._outputs
+            return not (is_known.all() and abs(values.sum() / positions - 1) < 0.01)
         return bool(((values > 1) & (values < self._outputs) & is_known).any())
 
     def _is_known(self, values: Tensor) -> Tensor:
@@ -126,7 +128,7 @@ class LabelReader:
         if outputs > 1 and not self._has_each_output(block):
             raise invalid_labels(
                 f"a target of shape {tuple(block.shape[1:])} lacks {outputs} values",
-                f'{_REMEDY}. For sequences of class indices, pass activation="softmax"',
+                _OR_INDICES,
             )
         if self._ignore_index == 0:
             raise invalid_labels("ignore_index is 0, which is every negative target")
@@ -134,7 +136,9 @@ class LabelReader:
         values_E = sparse.values()
         is_known_E = self._is_known(values_E)
         if len(wrong := values_E[is_known_E & (values_E > 1)]):
-            raise invalid_labels(f"the target {float(wrong[0]):g} is not between 0 and 1")
+            raise invalid_labels(
+                f"the target {float(wrong[0]):g} is not between 0 and 1", _OR_INDICES
+            )
         rows_E = sparse.indices()[0]
         axis = 1 if self._class_axis == 0 else -1
         outputs_E = sparse.indices()[axis] if outputs > 1 else torch.zeros_like(rows_E)
@@ -166,9 +170,9 @@ def _blocks(labels: Any) -> Iterator[Tensor]:
         return
     scalars = []
     for label in labels:
-        is_scalar = isinstance(label, int | float | np.number)
+        is_scalar = isinstance(label, int | float) or getattr(label, "ndim", None) == 0
         if is_scalar:
-            scalars.append(label)
+            scalars.append(label.item() if isinstance(label, Tensor) else label)
         if scalars and (len(scalars) == BLOCK_VALUES or not is_scalar):
             yield _as_numbers(scalars)
             scalars = []
@@ -189,7 +193,7 @@ def _is_sparse(values: Any) -> bool:
 def _as_numbers(values: Any) -> Tensor:
     if _is_sparse(values) and not isinstance(values, Tensor):
         table = values.tocoo()
-        places = torch.from_numpy(np.stack([table.row, table.col]))
+        places = torch.from_numpy(np.stack([table.row, table.col][-len(table.shape) :]))
         values = torch.sparse_coo_tensor(places, table.data, table.shape, check_invariants=True)
     if _is_sparse(values):
         sparse: Tensor = values.detach().cpu().to_sparse_coo().double().coalesce()

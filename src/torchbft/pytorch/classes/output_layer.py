@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
@@ -46,7 +45,7 @@ def find_output_layer(model: nn.Module) -> nn.Module:
         raise MisuseError(
             f"{heads[-2]} and {heads[-1]} both have {outputs} outputs, and may give the logits",
             where="ClassPrior",
-            hint=f"{_REMEDY}. Make one prior for each head",
+            hint=f"{_REMEDY}. Make one prior for each head that has its own loss",
             code="no-output-layer",
         )
     return last
@@ -57,21 +56,23 @@ def _layers(module: nn.Module, name: str) -> Iterator[tuple[str, nn.Module]]:
     has_width = bool(width_of(module)[0])
     inner = []
     if not (has_width and hasattr(module, "weight")):
-        children = module.named_children()
-        inner = [found for key, child in children for found in _layers(child, f"{name}.{key}")]
+        children = dict(module.named_children())
+        if "modules_to_save" in children:  # PEFT trains a copy, and keeps the original
+            children.pop("original_module", None)
+        inner = [
+            found for key, child in children.items() for found in _layers(child, f"{name}.{key}")
+        ]
     if inner:
         yield from inner
     elif has_width:
         yield name, module
 
 
-def check_output(outputs: int, model: nn.Module, inputs: object, output: object) -> None:
+def check_output(outputs: int, output: object) -> None:
     """Raise MisuseError if a model's result cannot be from a layer with so many outputs."""
-    if torch.compiler.is_compiling():
-        return
     tensors = (each for each in tree_leaves(output) if isinstance(each, Tensor))
     shapes = [tuple(each.shape) for each in tensors if each.requires_grad and each.ndim]
-    if shapes and not any(outputs in (shape[1:] or shape) for shape in shapes):
+    if outputs > 1 and shapes and not any(outputs in (shape[1:] or shape) for shape in shapes):
         raise MisuseError(
             f"the model returns the shape {shapes[0]}, but the prior is on its last layer, which"
             f" has {outputs} outputs",

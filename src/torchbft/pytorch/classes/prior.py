@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from functools import partial
 from typing import Any, TypeVar
 
 import torch
@@ -24,7 +23,7 @@ from torchbft.pytorch.classes.checks import PriorChecks
 from torchbft.pytorch.classes.counts import ClassCounts
 from torchbft.pytorch.classes.hook import LogitShift, disabling, shifts_of
 from torchbft.pytorch.classes.labels import Activation, LabelReader
-from torchbft.pytorch.classes.output_layer import check_output, find_output_layer, width_of
+from torchbft.pytorch.classes.output_layer import find_output_layer, width_of
 
 _Sample = TypeVar("_Sample")
 
@@ -41,8 +40,8 @@ class ClassPrior:
 
     The output layer is the last one with ``out_features`` or ``out_channels``. With one output, or
     with a target for each, the outputs are taken to have sigmoids. Otherwise they have a softmax.
-    The first training batch tests that the shift reaches the model's output unchanged, and that the
-    loss treats it as logits.
+    The first training batch tests that the shift reaches the loss unchanged, and that the loss has
+    that activation.
 
     Args:
         model: The model, or its output layer if that is not the last. A prior that the layer
@@ -84,21 +83,26 @@ class ClassPrior:
         outputs, has_channels = width_of(self.layer)
         reader = LabelReader(outputs, 0 if has_channels else -1, ignore_index, activation)
         counts = ClassCounts(labels, reader, outputs, activation)
-        checks = PriorChecks(is_exclusive=counts.is_exclusive, has_channels=has_channels)
+        checks = PriorChecks(outputs, is_exclusive=counts.is_exclusive, has_channels=has_channels)
+        self._model = model
         self._counts = counts
         self.shift = counts.log_prior()
         shifts_MC = self.shift.repeat(2, 1)
         self._hook = LogitShift(
-            shifts_MC, counts.lacking(), counts.is_exclusive, has_channels, checks, public
+            shifts_MC,
+            counts.lacking(),
+            counts.scarce(),
+            counts.is_exclusive,
+            has_channels,
+            checks,
+            public,
         )
-        for layer, key, _ in shifts_of(self.layer):
+        for layer, key, replaced in shifts_of(self.layer):
+            replaced.checks.has_run = True
             del layer._forward_hooks[key]
         self._hook.layers.add(self.layer)
         self._handles = [self.layer.register_forward_hook(self._hook)]
-        if model is not self.layer and outputs > 1:
-            self._handles.append(model.register_forward_hook(partial(check_output, outputs)))
         if model is not self.layer:
-            self._handles.append(model.register_forward_pre_hook(checks.before_model))
             self._handles.append(model.register_forward_hook(checks.after_model))
 
     def balance(self, dataset: Dataset[_Sample]) -> Subset[_Sample]:
@@ -144,7 +148,7 @@ class ClassPrior:
         the signed one, and reveals this site's class shares.
 
         Raises:
-            MisuseError: The layer has no bias.
+            MisuseError: The layer has no bias, or an adapter has left that frozen.
 
         Example:
             >>> model = nn.Linear(4, 2)
@@ -156,7 +160,13 @@ class ClassPrior:
         by_bias = {
             id(getattr(layer, "bias", None)): layer for layer in layers
         }  # copies may share it
+        is_partly_frozen = any(each.requires_grad for each in self._model.parameters())
+        biases = [getattr(layer, "bias", None) for layer in by_bias.values()]
+        if is_partly_frozen and all(isinstance(x, Tensor) and not x.requires_grad for x in biases):
+            raise _no_bias("the output layer's bias is frozen, so an adapter's file would omit it")
         with ExitStack() as stack:
+            stack.callback(setattr, hook, "is_folded", hook.is_folded)
+            hook.is_folded = True
             for layer in by_bias.values():
                 stack.enter_context(_adding_to_bias(layer, self.shift))
             stack.enter_context(self.disabled())
@@ -169,16 +179,16 @@ class ClassPrior:
             handle.remove()
 
 
+def _no_bias(what: str) -> MisuseError:
+    hint = "save prior.shift beside the model, and add it to the logits"
+    return MisuseError(what, where="ClassPrior.folded", hint=hint, code="no-output-bias")
+
+
 @contextmanager
 def _adding_to_bias(layer: nn.Module, shift_C: Tensor) -> Iterator[None]:
     bias_C = getattr(layer, "bias", None)
     if not isinstance(bias_C, Tensor) or bias_C.shape != shift_C.shape:
-        raise MisuseError(
-            f"the output layer, a {type(layer).__name__}, has no bias to hold the prior",
-            where="ClassPrior.folded",
-            hint="save prior.shift beside the model, and add it to the logits",
-            code="no-output-bias",
-        )
+        raise _no_bias(f"the output layer, a {type(layer).__name__}, has no bias to hold the prior")
     # A state_dict that is taken here keeps these values, since it shares only their storage.
     agreed_C = bias_C.data
     bias_C.data = agreed_C + shift_C.to(agreed_C)

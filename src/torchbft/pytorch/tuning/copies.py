@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from types import CellType, FunctionType, MethodType
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -25,16 +26,22 @@ def copy_model(model: nn.Module) -> nn.Module:
     """Share the frozen parameters, and objects such as loggers, which may not allow a copy."""
     copies: dict[int, Any] = {id(x): x for x in model.parameters() if not x.requires_grad}
     for module in model.modules():
-        for value in vars(module).values():
-            if isinstance(value, Tensor):
-                copies[id(value)] = value.detach().clone()  # it may be the result of a forward pass
-            elif not (callable(value) or isinstance(value, dict | list | tuple | set)):
+        for value in () if isinstance(module, torch.jit.ScriptModule) else vars(module).values():
+            if not (callable(value) or isinstance(value, Tensor | dict | list | tuple | set)):
                 copies[id(value)] = value
+            for each in tree_leaves(value):
+                if isinstance(each, Tensor) and not each.is_leaf:  # the result of a forward pass
+                    copies[id(each)] = each.detach().clone()
     result = copy.deepcopy(model, copies)
-    modules = {id(module): copies[id(module)] for module in model.modules()}
-    for module in [*modules.values()]:
-        methods = {name: x for name, x in vars(module).items() if _is_function(x)}
-        vars(module).update({name: _rebind(x, modules) for name, x in methods.items()})
+    modules = dict(zip(map(id, model.modules()), result.modules(), strict=True))
+    for module in result.modules():
+        attributes = vars(module)
+        for holder in (attributes, *(x for x in attributes.values() if isinstance(x, dict | list))):
+            for key, value in [
+                *(holder.items() if isinstance(holder, dict) else enumerate(holder))
+            ]:
+                if _is_function(value):
+                    holder[key] = _rebind(value, modules)
     return result
 
 
@@ -60,11 +67,26 @@ def answering_as(model: nn.Module, copied: nn.Module) -> Iterator[None]:
             for one, other in pairs:
                 one.data, other.data = other.data, one.data
 
+    def swapping(method: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(method)
+        def call(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+            swap(1, module)
+            try:
+                return method(module, *args, **kwargs)
+            finally:
+                swap(-1, module)
+
+        return call
+
     with (
         torch.compiler.set_stance("force_eager"),
         register_module_forward_pre_hook(functools.partial(swap, 1)),
         register_module_forward_hook(functools.partial(swap, -1), always_call=True),
+        ExitStack() as stack,
     ):
+        for name in ("forward", "training_step", "validation_step"):  # no hook sees such a call
+            if isinstance(method := getattr(type(model), name, None), FunctionType):
+                stack.enter_context(patch.object(type(model), name, swapping(method)))
         yield
 
 
@@ -122,6 +144,7 @@ def _rebind(value: Any, copies: dict[int, Any]) -> Any:
     """Return a function that refers to the copies of the modules that ``value`` refers to.
 
     TRL and Accelerate replace ``forward`` by a closure over the model, which ``deepcopy`` keeps.
+    A hook may be one too.
     """
     if id(value) in copies or not _is_function(value):
         return copies.get(id(value), value)

@@ -98,6 +98,8 @@ def tune(
     device = next(model.parameters()).device
 
     def loss(batch: Batch) -> Tensor | float:
+        for module in driver.held_in_eval:
+            module.training = False
         with ExitStack() as stack:
             for kind, dtype in driver.observed.autocast.items():
                 stack.enter_context(torch.autocast(kind, dtype))
@@ -138,11 +140,12 @@ def _forgetting(
     if has_prior(model):
         return ""
     count = min(math.ceil(len(training.positions) / batch_size) + 1, MAX_SCANNED_BATCHES)
-    if not (lacking := count_lacking(model, loss, islice(training.endless(batch_size), count))):
+    lacking = count_lacking(model, loss, lambda: islice(training.endless(batch_size), count))
+    if not lacking:
         return ""
     return (
-        f"this site lacks {lacking:,} of the classes, which tuning would forget. To tune, call"
-        " torchbft.ClassPrior(model, train_labels) first"
+        f"this site has hardly any samples of {lacking:,} of the classes, which tuning would"
+        " forget. To tune, add torchbft.ClassPrior(model, train_labels) before join"
     )
 
 

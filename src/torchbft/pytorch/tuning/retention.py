@@ -1,4 +1,4 @@
-"""Keep what the agreed model knows about the classes that a site lacks.
+"""Keep what the agreed model knows about the classes that a site lacks, or nearly so.
 
 The prior gives those classes no gradient, but the layers below still drift away from them. So each
 step also holds their probabilities, without the prior, to the agreed model's on the same batch.
@@ -31,7 +31,7 @@ def retaining_loss(
     priors = {
         layer: hook
         for layer, _, hook in shifts_of(model)
-        if hook.is_enabled and hook.lacking_C is not None
+        if hook.is_enabled and hook.is_scarce_C.any()
     }
     if not (priors and torch.is_grad_enabled()):
         return loss(batch)
@@ -63,11 +63,10 @@ def _seeing_logits(
 
 def _add_pull(prior: LogitShift, logits: Tensor, teacher: Tensor, gradient: Tensor) -> Tensor:
     """Add the gradient of the divergence from the teacher, with the weight that the loss has."""
-    assert prior.lacking_C is not None
     logits_PC, teacher_PC, gradient_PC = (
         by_position(each, has_channels=prior.has_channels) for each in (logits, teacher, gradient)
     )
-    is_lacking_C = prior.lacking_C != 0
+    is_lacking_C = prior.is_scarce_C.to(logits.device)
     shifted_PC = logits_PC + prior.shifts_MC[1]
     if prior.is_exclusive:
         taught_PC = teacher_PC.softmax(1)

@@ -70,4 +70,7 @@ class Samples:
         size = self.part_size(batch_size)
         count = min(len(self.positions) // size, MAX_HELD_OUT_BATCHES)
         chosen = Random(0).sample(self.positions, count * size)
+        if size == 1 < batch_size:  # a script's squeeze() would drop the batch dimension
+            size = 2
+            chosen = [position for position in chosen for _ in range(size)]
         return [*Feed(self.dataset, size, self.collate).batches(chosen)]

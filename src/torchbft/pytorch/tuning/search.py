@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.classes.hook import lacks_a_class
 from torchbft.pytorch.data import Batch
 from torchbft.pytorch.judging import judging
@@ -158,7 +159,14 @@ def _take_step(
             if has_modes(wrapped):
                 cast(Any, wrapped).train()
                 stack.callback(cast(Any, wrapped).eval)
-        if not _is_usable(closure()):
+        if not getattr(value := closure(), "requires_grad", False):
+            raise MisuseError(
+                "this member cannot tune: its loss has no gradient",
+                where="tune",
+                hint="give score_with a function that returns a tensor, without no_grad or item()",
+                code="no-tuning",
+            )
+        if not _is_usable(value):
             return
         for optimizer in optimizers:
             # Several optimizers share one gradient, which a closure would compute again.
