@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from torchbft.cli.main import main
+from torchbft.cli.membership_view import load_membership
 from torchbft.features.credit.view import accounts_view
 from torchbft.net.ports import free_ports
 from torchbft.node.telemetry.status import read_status
@@ -82,6 +83,9 @@ def test_a_newcomer_with_the_public_token_is_paid_and_can_vanish_return_and_leav
         wait_for_status(name, "away")
         start(guest)
         wait_for_status(name, "active")
+        # The command reads the guest's own status file, which may lag behind the founder's.
+        own = guest.parent / "peers" / name
+        wait_until(lambda _: name in load_membership(load_run(guest), own).guests)
         assert printed("leave", guest)["gave_up_seat"]
         leaver = members.pop(guest)  # its script ends with its seat
         try:

@@ -19,6 +19,7 @@ from torchbft.protocols.abstentions import AbstentionCause
 from torchbft.pytorch.data import Batch, check_indexable
 from torchbft.pytorch.extensions.base import (
     JoinedMember,
+    LoopSource,
     LossMeasure,
     TrainerExtension,
 )
@@ -109,6 +110,15 @@ class MeasuringExtension(TrainerExtension):
             self.probe, self._run, model, how.loss, initial_values=initial_values
         )
         self._loop.watch()
+
+    def start(self, source: LoopSource | None = None) -> None:
+        """Stop a loop without a loss before it waits for others, who may have stopped for that."""
+        member = self._member
+        is_known = source is not None and member.node.ranks.size == 1 and not member.current_round()
+        if is_known and self._create is None and self._must_judge():
+            if (missing := self._missing_loss()).cause == "no-loss":
+                self._mistake = printable(missing.describe())
+            self.before_step()
 
     def before_batch(self, index: int, batch: Batch = None) -> None:
         """See ``before_step``."""

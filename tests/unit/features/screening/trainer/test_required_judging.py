@@ -1,5 +1,6 @@
 """A screened run does not train on with a script whose loss cannot judge."""
 
+import copy
 import random
 
 import pytest
@@ -7,6 +8,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from checks import raises
 from plain_member import regression_loss, take_step
 from thread_swarm import train_members
 from torchbft.primitives.errors import MisuseError, UnfinishedError
@@ -46,6 +48,16 @@ def varying_loss(model, batch):
 @pytest.mark.parametrize("judge", [None, varying_loss, lambda model, batch: batch["labels"]])
 def test_a_loss_that_is_missing_or_unusable_is_an_error(judge):
     train(judge, is_error=True, **SCREENED)
+
+
+def test_a_loop_without_a_loss_stops_before_its_first_batch():
+    def member(index, model, join):
+        swarm = join(model, torch.optim.SGD(model.parameters(), lr=0.01))
+        with raises(MisuseError, "cannot-judge"):
+            next(iter(swarm.batches(DATA)))
+
+    model = nn.Linear(3, 3)
+    train_members(member, [copy.deepcopy(model) for _ in range(4)], rounds=2, steps=2, **SCREENED)
 
 
 def test_a_loss_without_data_is_an_error():
