@@ -32,6 +32,8 @@ SHAKE = 0.1
 """The relative size of the noise that shows whether the loss depends on a parameter."""
 SHAKE_OF_ZEROS = 0.01
 """Its absolute size for a parameter that is still zero."""
+SCALES = (1e-3, 4.0)
+"""Factors of the weights, for a loss that the noise does not move: a hinge at 0, or bfloat16."""
 
 _REMEDIES: dict[AbstentionCause, str] = {
     "no-data": "Pass score_with a function that returns a batch, or a map-style dataset and the"
@@ -203,6 +205,13 @@ def _test_loss(call: LossCall, batch: DrawnBatch, first: float) -> Inability | N
     # Near a loss of zero, the kernels' noise is small only in relation to the sensitivity.
     if not math.isclose(first, second, rel_tol=tolerance, abs_tol=tolerance * call.sensitivity):
         return Inability("varies", fault or f"{first:.6g}, then {second:.6g}")
-    if shaken == first and call.ranks.any([bool(trained)])[0]:
+    if shaken != first or not call.ranks.any([bool(trained)])[0]:
+        return None
+    if all(call.loss_after(partial(_scale_, trained, x), batch) == first for x in SCALES):
         return Inability("no-signal", "it does not change with the model's weights")
     return None
+
+
+def _scale_(parameters: Iterable[Tensor], factor: float) -> None:
+    for parameter in parameters:
+        local_values(parameter).data.mul_(factor)

@@ -187,6 +187,10 @@ class UpdateJudge(CandidateMeter):
                 break
             if not samples and self._member is not None:
                 self._member.node.link.report_judged_loss(question.round, sample[0])
+            if _is_flat(sample):  # no harm, and nothing to learn about what is usual
+                if scores is None and self._is_constant(measured, question):
+                    return None
+                return scores or CheckScores(False, [0] * len(measured.authors)).to_row()
             samples.append(sample)
             before, after, *slopes = map(statistics.fmean, zip(*samples, strict=True))
             kept = {
@@ -216,17 +220,30 @@ class UpdateJudge(CandidateMeter):
     ) -> Generator[None, None, _Sample | None]:
         """Skip batches with nothing to learn from, such as those without events for a Cox loss.
 
-        Both models must show that. A loss of 0 at the old model alone must not hide harm.
+        Both models must show that. A loss of 0 at the old model alone must not hide harm. If
+        all batches are such, return one.
         """
+        flat = None
         for _ in range(TRIES):
             sample = yield from self._sample_once(measured, question, seed)
             if sample is None:
                 break
-            before, after, *slopes = sample
-            if after != before or any(slopes):
+            if not _is_flat(sample):
                 return sample
+            flat = sample
             seed = sha256("screen/again", seed)
-        return None
+        return flat
+
+    def _is_constant(self, measured: MeasuredRound, question: ScreeningQuestion) -> bool:
+        """Return whether even a blank model has the old one's loss.
+
+        Otherwise equal losses show that a round did no harm, as with a hinge at 0 or in bfloat16.
+        """
+        seed = sha256("screen/constant", question.seed)
+        batches = self._source.draw(self._settings.batches, seed)
+        old = self._losses(measured, measured.base, batches)
+        pairs = zip(old, self._blank_losses(measured, batches), strict=True)
+        return all(own == blank for own, blank in pairs if math.isfinite(own))
 
     def _sample_once(
         self, measured: MeasuredRound, question: ScreeningQuestion, seed: bytes
@@ -330,7 +347,7 @@ class UpdateJudge(CandidateMeter):
                 dilution=excused_share * len(set(names).difference(attempt.left_out)),
             )
 
-        return trial.hold_trial(
+        result = yield from trial.hold_trial(
             losses_of(lambda: measured.base),
             losses_of(lambda: measured.candidate),
             losses_of(partial(measured.approximate, attempt.left_out)),
@@ -340,6 +357,13 @@ class UpdateJudge(CandidateMeter):
             is_final=attempt.is_final,
             negligible_at=self.memory.negligible_harm,
         )
+        is_flat = result is not None and not any(x.mean for x in (result.rise, *result.gains))
+        return None if is_flat and self._is_constant(measured, question) else result
+
+
+def _is_flat(sample: _Sample) -> bool:
+    before, after, *slopes = sample
+    return after == before and not any(slopes)
 
 
 def _pass_seed(question: ScreeningQuestion, batches: int) -> bytes:

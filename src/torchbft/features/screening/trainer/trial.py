@@ -290,7 +290,7 @@ def hold_trial(
     is_final: bool,
     negligible_at: Callable[[float], float] = lambda loss: 0.0,
 ) -> Generator[None, None, TrialResult | None]:
-    """Measure the models in turn. Return None if the loss is constant, or the old one has none.
+    """Measure the models in turn. Return None if the old one has no finite loss.
 
     Batches without a finite loss at the old model are skipped, and so are those whose loss is 0 at
     both the old model and the candidate. ``margin`` is ``screening.margin``. ``negligible_at``
@@ -304,8 +304,9 @@ def hold_trial(
         first = yield from _informative(old, candidate, count)
         if len(first) >= MIN_BATCHES:
             break
-    if not first:
+    if not first and 0 not in (yield from old(count)):
         return None
+    first = first or [0.0]  # as a hinge loss has on data that the model has learned
     if len(first) < count:
         passes = [each for each in passes if each.batches >= count]
     loss = statistics.fmean(map(abs, first))
@@ -339,6 +340,4 @@ def hold_trial(
         gains.append(gain)
         regrets.append(comparisons.regret(gain, other))
         suspected.append(other.is_suspected)
-    if not any(gain.mean for gain in (rise, *gains)):
-        return None
     return TrialResult(loss, rise, errors, gains, regrets, suspected, has_failed, negligible)

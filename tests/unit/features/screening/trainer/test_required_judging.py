@@ -95,3 +95,32 @@ def test_a_loss_that_fails_only_on_later_weights_is_no_error():
     for model in models:
         model.load_state_dict(models[0].state_dict())
     train_members(member, models, rounds=3, steps=2, **SCREENED)
+
+
+def hinge_loss(model, batch):
+    """It is 0 for weights near 1, also after the self-test's noise."""
+    return (1 - model(batch[0].abs() + 1)).relu().mean()
+
+
+def coarse_loss(model, batch):
+    """It is near 10, where bfloat16 has steps of 1/16."""
+    return regression_loss(model, batch).bfloat16() + 6
+
+
+@pytest.mark.parametrize("loss", [hinge_loss, coarse_loss])
+def test_a_loss_that_rounds_do_not_move_still_judges(loss):
+    unscreened = []
+
+    def member(index, model, join):
+        optimizer = torch.optim.AdamW(model.parameters(), lr=1e-6, weight_decay=1.0)
+        swarm = join(model, optimizer)
+        swarm.score_with(loss)
+        hub = join.keywords["link"]._swarm
+        swarm.on_round(lambda _: unscreened.append(hub.screening.latest.why_unscreened))
+        for batch in swarm.batches(DATA):
+            take_step(model, optimizer, batch, loss)
+
+    model = nn.Linear(3, 3)
+    nn.init.ones_(model.weight)
+    train_members(member, [copy.deepcopy(model) for _ in range(4)], rounds=3, steps=2, **SCREENED)
+    assert unscreened == [""] * 12
