@@ -36,6 +36,7 @@ from torchbft.pytorch.round.gradients import GradientWatch
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.round.model_sync import ModelSync
 from torchbft.pytorch.round.optimizers.optimizer_state import optimizer_chain
+from torchbft.pytorch.round.optimizers.peak_rates import RATES_FILE
 from torchbft.pytorch.round.step_hooks import StepHooks
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.sharding.ranks import Ranks
@@ -288,7 +289,7 @@ def assert_learns_alike(found, expected, kind):
 def test_one_member_trains_as_plain_pytorch(kind, training, script, trained, points, tmp_path):
     found = joined(kind, points, kept_run(rate=1.0, **training), tmp_path, **script)
     assert_learns_alike(found, alone(kind, points, trained), kind)
-    assert not [*tmp_path.iterdir()], "a finished run leaves no files"
+    assert {path.name for path in tmp_path.iterdir()} == {RATES_FILE}, "tuning needs only that"
 
 
 @pytest.mark.parametrize("kind", COPYING)
