@@ -267,8 +267,6 @@ def _notes(comparison: Comparison, curves: Curves, *, is_shared: bool) -> Iterat
         yield f"some buffers ({names}) differ, so each site keeps its own, with --local"
     if ATTACKED in runs:
         yield "the attacked run is one sample, and chance can make it better or worse"
-    if ATTACKED in runs and ALONE in runs:
-        yield "the answer ignores the attacked run, so compare that with alone yourself"
     if not first.is_seeded:
         yield (
             "the script sets no seed, so it was given one. In a real run, every member needs the"

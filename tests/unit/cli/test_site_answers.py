@@ -63,6 +63,21 @@ def test_the_last_site_counts_as_much_as_the_first(last, expected):
     assert "odd" in found.reason
 
 
+@pytest.mark.parametrize(
+    ("ends", "expected"),
+    [
+        ({"together": 0.9}, verdict.JOIN),
+        ({"together": 0.9, "attacked": 0.82}, verdict.JOIN),
+        ({"together": 0.9, "attacked": 0.6}, verdict.ONLY_TRUSTED),
+        ({"together": 0.6, "tuned": 0.9, "attacked": 0.6}, verdict.JOIN),
+        ({"together": 0.6, "attacked": 0.3}, verdict.STAY),
+    ],
+)
+def test_an_attack_that_makes_a_site_lose_changes_the_answer(ends, expected):
+    races = {"north": race(alone=0.8, **ends)}
+    assert verdict.attacked_verdict(verdict.joint_verdict(races, 10), races).answer == expected
+
+
 SKEWED = SiteFacts(samples=100, class_shares={0: 0.95, 1: 0.05})
 EVEN = SiteFacts(samples=100, class_shares={0: 0.5, 1: 0.5})
 LOSING = {"together": 0.5, "alone": 0.8}

@@ -14,6 +14,7 @@ from torchbft.local.scripts.verdict import (
     STAY,
     UNKNOWN,
     Race,
+    attacked_verdict,
     joint_verdict,
     race_verdict,
     unraced_verdict,
@@ -114,7 +115,9 @@ def _verdict(comparison: Comparison, metric: str | None, races: dict[PeerId, Rac
         verdict = joint_verdict(named, rounds)
     if comparison.has_fixed_schedule and verdict.answer != STAY:  # it is unfair to the lone member
         return JoinVerdict(UNKNOWN, FIXED_SCHEDULE)
-    return verdict
+    attacker = comparison.together.names[-1]
+    honest = {comparison.site_name(name): x for name, x in races.items() if name != attacker}
+    return attacked_verdict(verdict, honest)
 
 
 def _notes(comparison: Comparison, races: dict[PeerId, Race]) -> Iterator[str]:

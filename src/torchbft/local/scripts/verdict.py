@@ -17,6 +17,7 @@ from torchbft.primitives.metric_names import as_costs, fraction_scale, is_rate
 from torchbft.primitives.wording import format_seconds
 from torchbft.report.rehearsal import (
     ALONE,
+    ATTACKED,
     POOLED,
     SAME_TIME,
     TOGETHER,
@@ -30,6 +31,7 @@ from torchbft.runfile.planner.summary import PlanSummary, SpeedForecast
 
 JOIN, JOIN_WITH, STAY = "join", "join with these settings", "do not join"
 NOT_ALL = "not every site gains"
+ONLY_TRUSTED = "join only members that you trust"
 TOO_SHORT, UNKNOWN = "too short to tell", "cannot tell"
 NO_METRIC = (
     'the script reports nothing to compare. Let swarm.on_round return a held-out "loss" or'
@@ -91,11 +93,25 @@ def joint_verdict(races: Mapping[str, Race], rounds: int) -> JoinVerdict:
     return JoinVerdict(NOT_ALL if is_split else verdict.answer, reason, verdict.settings)
 
 
+def attacked_verdict(verdict: JoinVerdict, honest: Mapping[str, Race]) -> JoinVerdict:
+    """Qualify an answer to join, if the attack makes one of the honest sites lose."""
+    losses = [
+        f"{race.attacked.value:.4g} at {name}, against {race.alone.value:.4g} alone"
+        for name, race in honest.items()
+        if race.attacked and race.loses_by_attack
+    ]
+    if not losses or verdict.answer not in (JOIN, JOIN_WITH):
+        return verdict
+    reason = f"{verdict.reason}. But with one attacker, the best value is {'; '.join(losses)}"
+    return JoinVerdict(ONLY_TRUSTED, reason, verdict.settings)
+
+
 class Race:
     """One site's metric in the members' run and alone.
 
     Attributes:
         alone: The best point of the site alone.
+        attacked: Its best point with an attacker, if there was such a run.
     """
 
     def __init__(
@@ -107,7 +123,7 @@ class Race:
         held_out: HeldOutSet,
     ) -> None:
         self._metric = metric
-        self._times = times = {**times, TUNED: times[TOGETHER]}
+        self._times = times = {**times, TUNED: times[TOGETHER], ATTACKED: times[TOGETHER]}
         self.timing = timing
         self.held_out = held_out
         values = [value for curve in curves.values() for _, value in curve]
@@ -124,6 +140,7 @@ class Race:
         }
         self._together = self._best(TOGETHER, TUNED)
         self.alone = self._best(ALONE, SAME_TIME)
+        self.attacked = self._best(ATTACKED) if ATTACKED in self._points else None
 
     @property
     def outcome(self) -> str:
@@ -147,6 +164,16 @@ class Race:
         """Whether the tuned model is worse than the last agreed one."""
         last = self._points[TOGETHER][-1]
         return TUNED in self._points and self._is_clearly_better(last, self._best(TUNED))
+
+    @property
+    def loses_by_attack(self) -> bool:
+        """Whether the attacked model is worse than the site's alone, and than the honest one.
+
+        It is not tuned, so a site that needs tuning would otherwise lose to any attack.
+        """
+        attacked = self.attacked
+        others = self.alone, self._best(TOGETHER)
+        return attacked is not None and all(self._is_clearly_better(x, attacked) for x in others)
 
     @property
     def loses_only_by_time(self) -> bool:
