@@ -411,6 +411,19 @@ def test_the_followed_logits_of_a_first_batch_act_as_ordinary_tensors(compiles):
     assert type(layer(inputs)) is torch.Tensor
 
 
+def test_gradients_for_each_sample_pass_through_a_prior():
+    layer, inputs = nn.Linear(2, 3), torch.ones(len(INDICES), 2)
+    ClassPrior(layer, INDICES)
+
+    def loss(weights, sample, label):
+        return functional.cross_entropy(torch.func.functional_call(layer, weights, sample), label)
+
+    each = torch.func.vmap(torch.func.grad(loss), in_dims=(None, 0, 0))
+    found = each(dict(layer.named_parameters()), inputs, INDICES)["bias"].mean(0)
+    functional.cross_entropy(layer(inputs), INDICES).backward()
+    torch.testing.assert_close(found, layer.bias.grad)
+
+
 def test_folding_into_a_bias_that_an_adapter_omits_is_an_error():
     model = nn.Sequential(nn.Linear(2, 4), nn.Linear(4, 3).requires_grad_(False))
     with raises(MisuseError, "no-output-bias"), ClassPrior(model, INDICES).folded():

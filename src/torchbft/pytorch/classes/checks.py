@@ -127,9 +127,12 @@ class PriorChecks:
         self._needs_output = not errors
 
     def _is_tested(self, module: nn.Module) -> bool:
+        if not self.is_following:
+            return False
         is_training = (module.training or self._is_in_run) and not is_judging()
-        is_off = self._is_probing or torch._C._is_tracing()
-        return self.is_following and is_training and not is_off and not is_accepted(PRIOR)
+        is_traced = torch._C._is_tracing() or torch._C._are_functorch_transforms_active()
+        is_off = self._is_probing or is_traced or is_accepted(PRIOR)
+        return is_training and not is_off
 
     def _activation_error(self, activation: str, given: Tensor) -> MisuseError | None:
         if activation != self._activation:
