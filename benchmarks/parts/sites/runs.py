@@ -21,9 +21,8 @@ from parts.sites import gossip, jobs
 from parts.sites.job import PreparedJob, SiteWorkload
 from parts.sites.jobs import SITES
 from torchbft import robust
-from torchbft.pytorch.tuning.own_model import RATE_SHARE
+from torchbft.pytorch.tuning.own_model import RATE_SHARE, tune_copy
 from torchbft.pytorch.tuning.samples import Samples
-from torchbft.pytorch.tuning.search import blind_spot, load_tensors, search
 from torchbft.tensors.compression.reader import PayloadReader
 
 WRONG_LABELS = "wrong_labels"
@@ -145,9 +144,10 @@ def _tune(workload: SiteWorkload, member: Member) -> None:
         group["lr"] *= RATE_SHARE
     training, held_out = Samples.all_of(member.data, None).split()
     loss = partial(workload.loss, member.model)
-    found = search(member.model, loss, [member.optimizer], training, held_out, workload.batch_size)
-    if not blind_spot(member.model, found):
-        load_tensors(member.model, found.weights)
+    tuned, _, _ = tune_copy(
+        member.model, loss, [member.optimizer], training, held_out, workload.batch_size
+    )
+    member.model.load_state_dict(tuned.state_dict())
 
 
 def play(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -12,6 +12,7 @@ from itertools import islice
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import MisuseError
@@ -29,7 +30,14 @@ from torchbft.pytorch.tuning.copies import copy_model, is_faithful
 from torchbft.pytorch.tuning.lacking import count_lacking
 from torchbft.pytorch.tuning.retention import retaining_loss
 from torchbft.pytorch.tuning.samples import Samples
-from torchbft.pytorch.tuning.search import blind_spot, changing_tensors, load_tensors, search
+from torchbft.pytorch.tuning.search import (
+    MAX_STEPS,
+    Search,
+    blind_spot,
+    changing_tensors,
+    load_tensors,
+    search,
+)
 from torchbft.pytorch.tuning.stored import save_tuned
 
 RATE_SHARE = 0.3
@@ -108,15 +116,11 @@ def tune(
     batch_size = data.batch_size or driver.run.training.batch_size
     # A framework's wrapper would expect the framework's backward pass.
     optimizers = [own for each in driver.optimizers for own in hookables(each) or [each]]
-    tuned = copy_model(model).eval()  # until the search has ended, it is the agreed model
-    retaining = partial(retaining_loss, model, tuned, loss)
-    with _slower(driver.rates), tuning(model), report_if_slow("tuning"):
-        found = search(model, retaining, optimizers, training, held, batch_size, max_steps)
-        doubt = _forgetting(model, loss, training, batch_size) if found.weights else ""
-    if held_out is None:
-        doubt = doubt or blind_spot(model, found)
+    with _slower(driver.rates), report_if_slow("tuning"):
+        tuned, found, doubt = tune_copy(
+            model, loss, optimizers, training, held, batch_size, max_steps, is_seen=held_out is None
+        )
     weights = {} if doubt else found.weights
-    load_tensors(tuned, weights or changing_tensors(model))
     if driver.folder is not None:
         state = driver.cycle.position.state
         save_tuned(driver.folder, driver.run, state, weights, folded_biases(tuned))
@@ -131,6 +135,32 @@ def tune(
         rehearsal.tuned = own.model if own.is_tuned else None
         rehearsal.loss_spread = found.loss_spread
     return own
+
+
+def tune_copy(
+    model: nn.Module,
+    loss: Callable[[Batch], Tensor | float],
+    optimizers: Sequence[Optimizer],
+    training: Samples,
+    held_out: Samples,
+    batch_size: int,
+    max_steps: int = MAX_STEPS,
+    *,
+    is_seen: bool = True,
+) -> tuple[nn.Module, Search, str]:
+    """Return the better model, the search, and any doubt for which that is the agreed one.
+
+    ``is_seen`` says that the run has trained on the held-out samples.
+    """
+    tuned = copy_model(model).eval()  # until the search has ended, it is the agreed model
+    retaining = partial(retaining_loss, model, tuned, loss)
+    with tuning(model):
+        found = search(model, retaining, optimizers, training, held_out, batch_size, max_steps)
+    doubt = _forgetting(model, loss, training, batch_size) if found.weights else ""
+    if is_seen:
+        doubt = doubt or blind_spot(model, found)
+    load_tensors(tuned, found.weights if found.weights and not doubt else changing_tensors(model))
+    return tuned, found, doubt
 
 
 def _forgetting(
