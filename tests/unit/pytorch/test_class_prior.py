@@ -188,6 +188,11 @@ def test_one_hot_labels_need_their_activation():
     assert sigmoid.exp().tolist() == pytest.approx([4 / 2, 1 / 5, 2 / 4])
 
 
+def test_multi_labels_that_add_up_to_one_only_on_average_are_not_ambiguous():
+    shift = ClassPrior(nn.Linear(2, 2), [[1, 1], [0, 0], [1, 0]]).shift
+    assert shift.exp().tolist() == pytest.approx([3 / 2, 2 / 3])
+
+
 def test_gaps_are_skipped_in_targets_and_in_sequences_as_long_as_the_classes():
     labels = torch.tensor([[1, -100, 0], [1, 1, -100], [0, 1, 1.0]])
     expected = ClassPrior(nn.Linear(2, 3), labels.masked_fill(labels < 0, NAN)).shift

@@ -79,9 +79,7 @@ class ClassCounts:
     def _choose(self, reader: LabelReader, given: Activation | None) -> Activation:
         """Return the activation that the labels are for. Not all labels show that."""
         has_indices = reader.has_indices
-        positives, negatives = (each.sum() for each in self._totals)
-        is_one_hot = bool(torch.isclose(positives * self._outputs, positives + negatives, 1e-3))
-        if is_one_hot and self._outputs > 1 and not has_indices:
+        if reader.adds_up_to_one and self._outputs > 1 and not has_indices:
             if given is None:
                 raise invalid_labels(
                     "each sample's targets add up to 1, which fits a softmax and sigmoids alike",

@@ -70,6 +70,7 @@ class LabelReader:
         has_indices: The labels are class indices, and not a value for each output.
         has_minus_one: Some label is -1.
         has_fractions: Some target lies between 0 and 1.
+        adds_up_to_one: Each sample's targets do, at the positions that have any.
     """
 
     def __init__(
@@ -82,6 +83,7 @@ class LabelReader:
         self.has_indices: bool | None = None
         self.has_minus_one = False
         self.has_fractions = False
+        self.adds_up_to_one = True
 
     def read(self, labels: Iterable[Any]) -> Iterator[LabelBlock]:
         """Yield the blocks. Raises MisuseError if a label is no class of such a model."""
@@ -146,9 +148,14 @@ class LabelReader:
         self.has_fractions |= bool((is_positive_E & (values_E < 1)).any())
         positives = rows_E[is_positive_E], outputs_E[is_positive_E], values_E[is_positive_E]
         others_E = torch.where(is_known_E, values_E, 1.0)
+        positions = block.shape[1:].numel() // outputs
+        # A position without a label counts as 1 too, since each of its outputs is unknown.
+        shares_E = torch.where(is_known_E, values_E, 1 / outputs)
+        sums_S = shares_E.new_zeros(len(block)).index_add_(0, rows_E, shares_E)
+        self.adds_up_to_one &= bool(((sums_S - positions).abs() <= 0.01 * positions).all())
         return LabelBlock(
             len(block),
-            block.shape[1:].numel() // outputs,
+            positions,
             Entries.of(*positives, outputs),
             Entries.of(rows_E, outputs_E, others_E, outputs),
         )
