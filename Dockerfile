@@ -1,9 +1,9 @@
 # One member of a run, whose directory is mounted at /member: docs/guides/sites.md
-FROM golang:1.26-bookworm AS cometbft
-RUN CGO_ENABLED=0 GOBIN=/out go install github.com/cometbft/cometbft/cmd/cometbft@v0.40.0
+FROM golang:1.27-trixie AS cometbft
+RUN CGO_ENABLED=0 GOBIN=/out go install github.com/cometbft/cometbft/cmd/cometbft@v0.40.1
 
 # This image has the compiler that the C kernels need.
-FROM python:3.11-bookworm AS build
+FROM python:3.15-trixie AS build
 # "cpu", or empty for PyTorch's default build, which has CUDA.
 ARG TORCH_BACKEND=cpu
 # For example "huggingface,chain".
@@ -16,7 +16,7 @@ RUN pip install --no-cache-dir -c constraints.txt uv \
         ${TORCH_BACKEND:+--torch-backend "$TORCH_BACKEND"} ".[$EXTRAS]" \
     && /opt/torchbft/bin/python -c "from torchbft.tensors import kernels; assert kernels.built()"
 
-FROM python:3.11-slim-bookworm
+FROM python:3.15-slim-trixie
 # torch.compile needs a compiler.
 RUN apt-get update && apt-get install -y --no-install-recommends g++ && rm -rf /var/lib/apt/lists/*
 COPY --from=cometbft /out/cometbft /usr/local/bin/

@@ -7,13 +7,13 @@ DEMO_READY := $(VENV)/.demo-ready
 TOOLS := .tools
 LIBRARIES ?= $(TOOLS)/libraries
 KERNELS := $(wildcard src/torchbft/tensors/kernels/*.[ch])
-COMETBFT_VERSION := v0.40.0
-# Generated code runs on no protobuf older than its compiler's, so this is the lower bound's.
-PROTOC := grpcio-tools==1.63.0
+COMETBFT_VERSION := v0.40.1
+# Generated code runs on no protobuf older than its compiler's, and this one has no newer Python.
+PROTOC := --python 3.12 --with grpcio-tools==1.63.0
 OLDEST := $(TOOLS)/oldest
 ARM := $(TOOLS)/arm
 # This CPU has NEON and no SVE, so its vectors are half as wide as those of x86-64.
-ARM_PYTHON := qemu-aarch64 -cpu neoverse-n1 -L /usr/aarch64-linux-gnu $(ARM)/python/bin/python3.11
+ARM_PYTHON := qemu-aarch64 -cpu neoverse-n1 -L /usr/aarch64-linux-gnu $(ARM)/python/bin/python3.15
 ARM_PATH := src:tests/support:tests/conformance:tests/conformance/compression
 ACTIONLINT_VERSION := v1.7.12
 ANVIL_VERSION := 1.7.1
@@ -130,7 +130,7 @@ attacks: $(READY) ## every non-adaptive attack, seeds 0 to 4 (long)
 	$(BIN)/python benchmarks/attacks.py --seeds 0-4 --json
 
 proto: $(READY) ## regenerate the Python code of CometBFT's messages
-	$(BIN)/uv run --quiet --no-project --isolated --python $(PYTHON) --with $(PROTOC) --with 'setuptools<80' \
+	$(BIN)/uv run --quiet --no-project --isolated $(PROTOC) --with 'setuptools<80' \
 		python -m grpc_tools.protoc -I src --python_out=src --pyi_out=src \
 		src/torchbft/cometbft/proto/*.proto
 
@@ -168,9 +168,9 @@ $(OLDEST)/.ready: tests/oldest/pins.txt | $(READY)
 $(ARM)/.ready: tests/oldest/pins.txt | $(READY)
 	rm -rf $(ARM)
 	micromamba create --quiet --yes --no-pyc --prefix $(abspath $(ARM))/python \
-		--platform linux-aarch64 --channel conda-forge python=3.11 libstdcxx
+		--platform linux-aarch64 --channel conda-forge python=3.15 libstdcxx
 	$(BIN)/uv pip install --quiet --python $(BIN)/python --target $(ARM)/site --compile-bytecode \
-		--python-version 3.11 --python-platform aarch64-manylinux_2_28 --only-binary :all: \
+		--python-version 3.15 --python-platform aarch64-manylinux_2_28 --only-binary :all: \
 		-c tests/oldest/pins.txt -r pyproject.toml pytest pytest-xdist hypothesis
 	touch $@
 

@@ -165,7 +165,7 @@ class EngineKiller(Killer):
         try:
             state = asyncio.run(rpc.call("consensus_state"))
             address = str(state["round_state"]["proposer"]["address"])
-        except (RpcError, KeyError, TypeError):
+        except RpcError, KeyError, TypeError:
             return ""
         keys = {validator_address(k.voting.public): n for n, k in self._local.keys.items()}
         return keys.get(address, "")

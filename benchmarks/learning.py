@@ -82,9 +82,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Train whatever is not in ``--out`` yet, and print the results."""
     args, host = _parse_arguments(arguments), Host()
     report: Result = {"seed": args.seed, "notes": []}
-    if "muon" in args.schemes and not hasattr(torch.optim, "Muon"):
-        args.schemes = [scheme for scheme in args.schemes if scheme != "muon"]
-        report["notes"].append(f"skipped muon, which torch {torch.__version__} lacks")
     try:
         prepare_plots(args.out)
         report["models"] = {name: study_model(name, args) for name in args.models}

@@ -22,7 +22,7 @@ jobs:
     timeout-minutes: 90
     # .ci/run installs Debian's packages as root, and the NAT tests create network namespaces.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-trixie
       options: --init --privileged --shm-size 2g
     env:
       UV_TORCH_BACKEND: cpu
@@ -32,11 +32,11 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache: false
       - uses: actions/setup-node@v6
         with:
-          node-version: 22
+          node-version: 26
       - run: bash .ci/run ${{ matrix.part }}
 
   platform:
@@ -54,7 +54,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make demo
       - name: A task with Adam
         run: .venv/bin/torchbft up --task rl --peers 2 --rounds 2

@@ -11,7 +11,6 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from random import Random
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -42,7 +41,6 @@ from torchbft.tensors.outer import OuterSGD
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 
-_T = TypeVar("_T")
 RETRY_SECONDS = 0.5
 """Interval between attempts to fetch a payload."""
 
@@ -141,7 +139,7 @@ class GossipWorld:
 
         return self.cluster.run(seconds, is_finished)
 
-    def reports(self, name: PeerId, kind: type[_T]) -> list[_T]:
+    def reports[T](self, name: PeerId, kind: type[T]) -> list[T]:
         """Return a member's reports of one kind, in order."""
         return [effect for effect in self.effects[name] if isinstance(effect, kind)]
 

@@ -24,7 +24,7 @@ def read_status(peer_directory: Path) -> dict[str, Any]:
     """Return a peer's status file, or an empty dict if it is missing or unreadable."""
     try:
         return json.loads((peer_directory / "status.json").read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
 
 

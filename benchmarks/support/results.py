@@ -80,7 +80,7 @@ class Results:
     ) -> Iterator[None]:
         columns = [function] * len(calls), calls.keys(), calls.values()
         if not (self.jobs and calls):
-            yield from map(_store, *columns)
+            yield from map(_store, *columns, strict=True)
             return
         with process_pool(min(at_once or self.jobs, self.jobs), is_fresh=bool(at_once)) as pool:
             yield from pool.map(_store, *columns)

@@ -86,7 +86,7 @@ def test_a_judge_leaves_the_loops_gradients_as_they_were(is_referenced):
     for batch in swarm.batches(DATA):
         gradients = references or gradients_of(model)
         assert len(gradients) == len(expected)
-        assert all(map(torch.equal, expected, (each.cpu() for each in gradients)))
+        assert all(map(torch.equal, expected, (each.cpu() for each in gradients), strict=True))
         del gradients
         optimizer.zero_grad()
         loss_of(model, batch).backward()

@@ -26,5 +26,5 @@ def wait_until(condition, what="", seconds=300.0):
 def _source_of(function):
     try:
         return inspect.getsource(function).strip()
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return repr(function)

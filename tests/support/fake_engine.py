@@ -326,7 +326,7 @@ class LiveChain(Chain):
         async with self._lock:
             try:
                 await node.up(self.blocks)
-            except (EngineDied, OSError):
+            except EngineDied, OSError:
                 node.die()
             self.nodes.append(node)
         self.inbox.put_nowait(None)
@@ -387,7 +387,7 @@ class LiveChain(Chain):
         try:
             connection = "mempool" if call == "check_tx" else "consensus"
             node.verdict = await node.ask(connection, call, message)
-        except (EngineDied, OSError):
+        except EngineDied, OSError:
             node.die()
             return False
         if call == "check_tx" and node.verdict.code == 0:

@@ -67,7 +67,7 @@ def bundle(sections):
     for section in sections:
         writer.add_snapshot(section) if isinstance(section, dict) else writer.add([section])
     writer.close()
-    return file.getbuffer()
+    return memoryview(bytearray(file.getvalue()))
 
 
 def empty_tensor(shape):

@@ -151,7 +151,7 @@ def inviter(c):
     try:
         data = spliced(data, c) if c.rarely() else data
         body = asyncio.run(read_frame(data, guests.QUERY, guests.MAX_QUERY_BYTES))
-    except (EOFError, DecodeError):
+    except EOFError, DecodeError:
         return "rejected"
     with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stderr(io.StringIO()):
         (store := InvitationStore(Path(folder), HOST)).save(INVITATION)

@@ -6,7 +6,6 @@ The test holds all keys and decides what the other validators send, and when.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
 
 from pbft_toy_app import ToyApplication
 from torchbft.primitives.digests import sha256
@@ -39,8 +38,6 @@ from torchbft.protocols.pbft.messages import (
 )
 from torchbft.protocols.pbft.state import PbftConfig
 from torchbft.sim.runtime.cluster import Records
-
-_T = TypeVar("_T")
 
 
 class ScriptedValidators:
@@ -179,7 +176,7 @@ class ScriptedValidators:
         certificate = self.certificate(VoteKind.FINALIZE, block_digest(block), view=view)
         return FinalizedBlock(block, certificate)
 
-    def sent(self, type_: type[_T]) -> list[_T]:
+    def sent[T](self, type_: type[T]) -> list[T]:
         """Return the messages of one type that the last input caused."""
         return [m for _, m in self.posts() if isinstance(m, type_)]
 
@@ -196,6 +193,6 @@ class ScriptedValidators:
         votes += [m.vote for m in self.sent(Proposal)] + [m.vote for m in self.sent(Timeout)]
         return [vote for vote in votes if vote.kind is kind and vote.author == self.me]
 
-    def applied(self, type_: type[_T]) -> list[_T]:
+    def applied[T](self, type_: type[T]) -> list[T]:
         """Return the effects of one type that the last input caused."""
         return [effect for effect in self.effects if isinstance(effect, type_)]

@@ -254,7 +254,7 @@ def _own_generator() -> Iterator[None]:
 
 def _run(operator: Any, *args: Any, **kwargs: Any) -> Any:
     call, (parameters, is_random) = _Call(operator), _describe(operator)
-    given = [*map(call.argument, parameters.values(), args)]
+    given = [*map(call.argument, parameters.values(), args, strict=False)]
     named = {name: call.argument(parameters[name], value) for name, value in kwargs.items()}
     result = (_own_generator()(operator) if is_random else operator)(*given, **named)
     if operator._schema.is_mutable:

@@ -307,14 +307,10 @@ def test_every_module_that_inspects_frames_is_listed():
     assert sorted(inspecting) == sorted(listed)
 
 
-STANDARD_MODULES = sys.stdlib_module_names | {"annotationlib", "compression", "profiling"}
-"""With the names that Python 3.14 and 3.15 add."""
-
-
 def hidden_standard_modules(directory):
     modules = {path.stem for path in directory.glob("*.py")}
     packages = {path.parent.name for path in directory.glob("*/__init__.py")}
-    return (modules | packages) & STANDARD_MODULES
+    return (modules | packages) & sys.stdlib_module_names
 
 
 def test_no_directory_on_the_import_path_hides_a_standard_module():

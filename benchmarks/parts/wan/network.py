@@ -29,7 +29,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from torchbft.net.metering import set_congestion_control
 
@@ -51,8 +51,6 @@ table ip router {
     }
 }
 """
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -192,7 +190,7 @@ def _new_namespace() -> int:
         return thread.submit(create).result()
 
 
-def _inside(namespace: int, function: Callable[..., T], *arguments: object) -> T:
+def _inside[T](namespace: int, function: Callable[..., T], *arguments: object) -> T:
     """Call a function in a namespace. A thread of its own keeps the caller where it is."""
 
     def call() -> T:

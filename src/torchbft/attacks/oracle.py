@@ -134,6 +134,6 @@ def _is_orphan(directory: Path) -> bool:
         os.kill(int(directory.name.removeprefix(PREFIX).partition("-")[0]), 0)
     except ProcessLookupError:
         return True
-    except (ValueError, OSError):
+    except ValueError, OSError:
         return False
     return False

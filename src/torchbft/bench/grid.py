@@ -39,7 +39,7 @@ from importlib.resources.abc import Traversable
 from multiprocessing import get_context
 from pathlib import Path
 from time import process_time
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 
@@ -57,7 +57,6 @@ EXAMPLES = files("torchbft.bench") / "grids"
 """The directory of the bundled accuracy grids."""
 Guard = Callable[[str], AbstractContextManager[object]]
 """Maps a rule's name to a context manager that wraps the rule's code, also in worker processes."""
-_T = TypeVar("_T")
 _Fraction = Annotated[float, msgspec.Meta(ge=0.0, le=1.0)]
 
 
@@ -151,7 +150,7 @@ def parse(document: dict[str, Any]) -> Grid:
     return grid
 
 
-def convert_grid(document: object, type_: type[_T]) -> _T:
+def convert_grid[T](document: object, type_: type[T]) -> T:
     """Convert part of a grid to ``type_``. Raises ConfigError if it does not fit."""
     try:
         return convert(document, type_)
@@ -227,7 +226,7 @@ class Results:
             try:
                 document = json.loads(line)
                 results.lines[document["key"]] = document
-            except (ValueError, KeyError, TypeError):
+            except ValueError, KeyError, TypeError:
                 message = f"line {number} is not a benchmark result; move the file away"
                 raise ConfigError(message, code="invalid-results", where=str(path)) from None
         return results
@@ -278,9 +277,7 @@ def run(
             report(f"{number} of {len(pending)}: {name}: {accuracy}, {line['cpu_s']:.0f} s")
 
 
-def _run_all(
-    settings: list[Setting], jobs: int, guard: Guard
-) -> Generator[dict[str, Any], None, None]:
+def _run_all(settings: list[Setting], jobs: int, guard: Guard) -> Generator[dict[str, Any]]:
     if jobs == 1 or len(settings) < 2:
         yield from (run_setting(setting, guard) for setting in settings)
         return

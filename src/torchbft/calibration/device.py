@@ -234,7 +234,7 @@ class DeviceTrial:
     def _fingerprint(self, precision: str) -> str:
         gradients = _gradients(self.device, precision)
         exact = _gradients(CPU, "float64")
-        error = max(map(_worst_row_error, gradients, exact))
+        error = max(map(_worst_row_error, gradients, exact, strict=True))
         if not error < 1:
             raise DeviceError(f"a row of a gradient is off by {error:.1e} of its size")
         # Two members can each be this far from the exact gradient, in opposite directions.

@@ -103,7 +103,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             args=args, prog_name="torchbft", standalone_mode=False
         )
         return int(result or 0)
-    except (KeyboardInterrupt, typer.Abort):
+    except KeyboardInterrupt, typer.Abort:
         print_status("interrupted")
         return ExitCode.INTERRUPTED
     except BrokenPipeError:

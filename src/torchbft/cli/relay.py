@@ -126,7 +126,7 @@ def _limit_open_files(connections: int) -> None:
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (connections + SPARE_FILES, most))
-    except (OSError, ValueError, OverflowError):
+    except OSError, ValueError, OverflowError:
         what = f"this process may not open {connections:,} connections"
         hint = "lower --max-connections, or raise the limit on open files (ulimit -n)"
         raise ConfigError(what, code="usage", hint=hint) from None

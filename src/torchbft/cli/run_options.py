@@ -238,7 +238,7 @@ def _audit_table(rate: float | None, exact: bool, tolerances: str) -> Audit | ms
             dict(zip(("tolerance", "round_tolerance"), values, strict=True)) if tolerances else {}
         )
         return msgspec.convert({"rate": rate, "exact": exact, **keys}, Audit)
-    except (ValueError, msgspec.ValidationError):
+    except ValueError, msgspec.ValidationError:
         raise ConfigError(
             f"must be two numbers between 0 and 1, got {tolerances[:40]!r}",
             code="invalid-audit-tolerances",
@@ -254,7 +254,7 @@ def _member_weights(entries: list[str]) -> dict[str, int] | msgspec.UnsetType:
         name, _, text = entry.partition("=")
         try:
             parsed = msgspec.convert({name.strip(): int(text.replace(",", ""))}, MemberWeights)
-        except (ValueError, msgspec.ValidationError):
+        except ValueError, msgspec.ValidationError:
             parsed = {}
         if not parsed or parsed.keys() <= weights.keys():
             raise ConfigError(

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from torchbft.sim.round.fuzz import RoundFuzzer, RoundSimResult
     from torchbft.sim.round.slowdown import Slowdown
 
-_Result = TypeVar("_Result", "RoundSimResult", "Slowdown")
 
 MAX_SEEDS = 1_000_000
 """More than this is almost certainly a typo."""
@@ -181,10 +180,12 @@ def parse_seeds(text: str) -> range:
     return seeds
 
 
-def run_seeds(seeds: range, play: Callable[[int], _Result], jobs: int) -> list[_Result]:
+def run_seeds[Result: ("RoundSimResult", "Slowdown")](
+    seeds: range, play: Callable[[int], Result], jobs: int
+) -> list[Result]:
     """Simulate each seed in up to ``jobs`` processes, and return the results in seed order."""
     with ExitStack() as stack:
-        running: Iterator[_Result] = map(play, seeds)
+        running: Iterator[Result] = map(play, seeds)
         if jobs > 1 and len(seeds) > 1:
             stack.enter_context(safe_child_imports())
             pool = stack.enter_context(ProcessPoolExecutor(max_workers=min(jobs, len(seeds))))

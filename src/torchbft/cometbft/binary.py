@@ -1,6 +1,6 @@
 """Locates the CometBFT binary and checks its version.
 
-``cometbft version`` is unreliable: v0.40.0 prints 0.39.0. The version is read instead from the
+``cometbft version`` is unreliable: v0.40.1 prints 0.39.0. The version is read instead from the
 build information that the Go linker embeds in every binary (see Go's ``debug/buildinfo``).
 """
 
@@ -14,7 +14,7 @@ from pathlib import Path
 from torchbft.cometbft.protocol.varint import decode_varint
 from torchbft.primitives.errors import ConfigError, DecodeError
 
-COMETBFT_VERSION = "v0.40.0"
+COMETBFT_VERSION = "v0.40.1"
 """Pinned, because this package relies on behaviour of this version. The Makefile has it too."""
 MODULE = "github.com/cometbft/cometbft"
 BINARY_ENV_VAR = "TORCHBFT_COMETBFT"

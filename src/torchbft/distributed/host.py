@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -50,7 +50,6 @@ LINGER_SECONDS = 0.5
 """How long ``close`` keeps serving votes and parts after the last call: a few network hops."""
 
 POLL_SECONDS = 0.05
-_T = TypeVar("_T")
 ReduceFunction = Callable[[CallSpec, ReduceSlice, Sequence[Tensor], int], "bytes | Tensor"]
 
 
@@ -214,7 +213,7 @@ class CollectiveHost:
         direct = {MAIL: self.mailbox.on_message, BROADCAST: self.broadcasts.on_message}
         direct.get(message[:1], self._effects.receive)(sender, message)
 
-    def _in_thread(self, call: int, work: Callable[[], _T], then: Callable[[_T], None]) -> None:
+    def _in_thread[T](self, call: int, work: Callable[[], T], then: Callable[[T], None]) -> None:
         """Run ``work`` on the worker thread, then ``then`` on the event loop. An error fails the
         call.
         """

@@ -92,7 +92,7 @@ def construct(target: Global, arguments: tuple[Any, ...]) -> Any:
     name = re.sub(r"^(numpy\.)_(?=core)|^(pathlib)\._local", r"\1\2", target.name)
     if name in _CONSTRUCTORS:
         build, types = _CONSTRUCTORS[name]
-        if len(arguments) > len(types) or not all(map(isinstance, arguments, types)):
+        if len(arguments) > len(types) or not all(map(isinstance, arguments, types, strict=False)):
             raise TypeError(f"invalid arguments for {name}")
         return build(*arguments)
     cls = _find_record(name)

@@ -29,7 +29,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future as ThreadFuture
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -88,7 +88,6 @@ The ledger accepts items for twice as many calls ahead, and forgets a call after
 """
 
 ANNOUNCEMENT_BYTES = 1024
-_T = TypeVar("_T")
 
 
 class Announcement(Wire, frozen=True):
@@ -108,7 +107,7 @@ class _LoopThread:
         self.loop = asyncio.new_event_loop()
         threading.Thread(target=self.loop.run_forever, name="torchbft", daemon=True).start()
 
-    def run(self, work: Coroutine[Any, Any, _T]) -> ThreadFuture[_T]:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> ThreadFuture[T]:
         return asyncio.run_coroutine_threadsafe(work, self.loop)
 
 
@@ -391,7 +390,7 @@ class ProcessGroupBFT(Operations):
         atexit.unregister(self.shutdown)
         try:
             pending.result(LAST_CALL_SECONDS)
-        except (HaltError, TimeoutError, RuntimeError):  # RuntimeError: Python is exiting
+        except HaltError, TimeoutError, RuntimeError:  # RuntimeError: Python is exiting
             pending.cancel()
         self._thread.run(self._node.close()).result()
         self._thread.loop.call_soon_threadsafe(self._thread.loop.stop)

@@ -111,7 +111,8 @@ def power(base: Array, exponent: Array) -> Array:
     is_odd = is_integer & (np.rint(exponent / 2) != exponent / 2)
     result = np.where(is_odd, np.copysign(result, base), result)
     result = np.where((base < 0) & ~is_integer, np.nan, result)
-    return np.where((exponent == 0) | (base == 1), 1, result)
+    powers: Array = np.where((exponent == 0) | (base == 1), 1, result)
+    return powers
 
 
 def sine_of_turns(turns: Array) -> Array:

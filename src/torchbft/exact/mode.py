@@ -10,7 +10,6 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from importlib import import_module
 from typing import Any
 
 import torch
@@ -90,8 +89,6 @@ def arithmetic() -> Iterator[None]:
         yield
         return
     refuse_flushed_subnormals("exact.arithmetic")
-    # An optimizer would import it inside the block, and in torch 2.7 that runs rejected operators.
-    import_module("torch._dynamo")
     had_fast_path = torch.backends.mha.get_fastpath_enabled()
     torch.backends.mha.set_fastpath_enabled(False)  # it is one opaque operator per layer
     _thread.is_active = True

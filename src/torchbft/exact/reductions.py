@@ -146,7 +146,8 @@ def _log_softmax_backward(grad: Array, y: Array, dim: int, dtype: Any) -> Any:
 
 
 def _row_means(x_RC: Array) -> Array:
-    return total(x_RC, 1) / np.float32(x_RC.shape[1])
+    means_R1: Array = total(x_RC, 1) / np.float32(x_RC.shape[1])
+    return means_R1
 
 
 @KERNELS.on_arrays("native_layer_norm")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -20,8 +20,6 @@ INTEGER_DTYPES = frozenset(
     (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
 )
 
-_Function = TypeVar("_Function", bound=Callable[..., Any])
-
 
 class KernelTable(dict[str, Kernel]):
     """Kernels by operator name: ``"sum"`` for all overloads, or ``"sum.default"`` for one.
@@ -29,19 +27,23 @@ class KernelTable(dict[str, Kernel]):
     A kernel never modifies its arguments, and also serves the in-place form of its operator.
     """
 
-    def on_tensors(self, *names: str) -> Callable[[_Function], _Function]:
+    def on_tensors[Function: Callable[..., Any]](
+        self, *names: str
+    ) -> Callable[[Function], Function]:
         """Register a function of the operator and its arguments."""
 
-        def register(function: _Function) -> _Function:
+        def register(function: Function) -> Function:
             self.update(dict.fromkeys(names, function))
             return function
 
         return register
 
-    def on_arrays(self, *names: str) -> Callable[[_Function], _Function]:
+    def on_arrays[Function: Callable[..., Any]](
+        self, *names: str
+    ) -> Callable[[Function], Function]:
         """Register a function that takes and returns NumPy arrays in place of tensors."""
 
-        def register(function: _Function) -> _Function:
+        def register(function: Function) -> Function:
             def kernel(_: Any, *args: Any, **kwargs: Any) -> Any:
                 named = {key: _unwrap(value) for key, value in kwargs.items()}
                 result = function(*map(_unwrap, args), **named)

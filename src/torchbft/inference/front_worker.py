@@ -34,7 +34,7 @@ SLOWEST_SIGNER = 10
 """A signer may take this many times as long as rank 0, plus the timeout."""
 POLL_SECONDS = 0.1
 
-_Steps = Generator[bool, None, None]
+_Steps = Generator[bool]
 """Yields whether it has computed something, as opposed to waiting."""
 
 

@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from functools import partial
-from os.path import commonprefix
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -125,7 +124,8 @@ class Choice:
         text = text[: min(cuts[0], default=None)]
         if cuts[1]:
             head = self._without_special(forms[1][: min(cuts[1])], decode)
-            text = commonprefix([text, head])  # noqa: RUF071
+            while not head.startswith(text):
+                text = text[:-1]
         piece = text[len(self.text) :]
         self.text += piece
         return piece

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import Annotated, Any, ClassVar, Literal, TypeVar
+from typing import Annotated, Any, ClassVar, Literal
 
 import msgspec
 import torch
@@ -66,7 +66,6 @@ _NewTokens = Annotated[int, Meta(ge=1)]
 _TopCount = Annotated[int, Meta(ge=0, le=20)]
 _Texts = str | Annotated[list[int | str | list[int]], Meta(min_length=1)]
 _Penalty = Annotated[float, Meta(ge=-2, le=2)]
-_R = TypeVar("_R", bound="ApiRequest")
 
 
 def _invalid(code: str, message: object, param: str | None = None) -> RequestError:
@@ -185,7 +184,7 @@ class ApiRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         raise NotImplementedError
 
 
-def parse(body: bytes, kind: type[_R]) -> _R:
+def parse[R: "ApiRequest"](body: bytes, kind: type[R]) -> R:
     """Decode a request. A null is the same as an absent parameter. Raises RequestError."""
     if len(body) > MAX_BODY_BYTES:
         raise RequestError(413, "request_too_large", f"the limit is {MAX_BODY_BYTES} bytes")

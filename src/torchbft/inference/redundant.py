@@ -11,7 +11,7 @@ import secrets
 import warnings
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -43,13 +43,12 @@ ROOM_BYTES = 64 * 1024
 
 DIFFERENT = "if honest workers differ by rounding, measure a tolerance: torchbft calibrate distance"
 
-_Request = TypeVar("_Request")
-Worker = Callable[[_Request], Any]
+type Worker[Request] = Callable[[Request], Any]
 
 
-def vote(
-    workers: Sequence[Worker[_Request]] | Mapping[str, Worker[_Request]],
-    request: _Request,
+def vote[Request](
+    workers: Sequence[Worker[Request]] | Mapping[str, Worker[Request]],
+    request: Request,
     *,
     distance: str | Tolerance = "exact",
     f: int | None = None,

@@ -199,7 +199,8 @@ class SessionGroup(ProcessGroupBFT):
         self, spec: CallSpec, tensor: Tensor | None, *args: Any, **kwargs: Any
     ) -> futures.Future[CallResult]:
         """Make a call and wait for it. Raises HaltError if the session has ended."""
-        pending = super().call(spec, tensor, *args, **kwargs | {"warn": False})
+        kwargs["warn"] = False
+        pending = super().call(spec, tensor, *args, **kwargs)
         futures.wait([pending, self._ended], return_when=futures.FIRST_COMPLETED)
         if self._ended.done():
             pending.cancel()

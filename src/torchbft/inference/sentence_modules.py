@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 import torch
@@ -40,7 +40,6 @@ _SENTENCE = "sentence_embedding"
 _TEXT_ONLY = {"text": {"method": "forward", "method_output_name": "last_hidden_state"}}
 _ON_SENTENCE = {"module_input_name": _SENTENCE, "module_output_name": _SENTENCE}
 
-_T = TypeVar("_T")
 _Positive = Annotated[int, msgspec.Meta(ge=1)]
 
 
@@ -193,7 +192,7 @@ def _unusable(what: object, where: Path, hint: str = "") -> ConfigError:
     return ConfigError(str(what), where=str(where), hint=hint, code="unusable-model")
 
 
-def _read(path: Path, type_: type[_T]) -> _T:
+def _read[T](path: Path, type_: type[T]) -> T:
     """Decode a JSON file. A missing one counts as an empty object."""
     try:
         return decode_json(path.read_bytes() if path.exists() else b"{}", type_)
@@ -201,7 +200,7 @@ def _read(path: Path, type_: type[_T]) -> _T:
         raise _unusable(error, path) from None
 
 
-def _settings(path: Path, type_: type[_T], fixed: Mapping[str, object], *also: str) -> _T:
+def _settings[T](path: Path, type_: type[T], fixed: Mapping[str, object], *also: str) -> T:
     """Read a module's settings.
 
     A key that is not a field of ``type_`` or in ``also`` must be empty or have its ``fixed`` value.

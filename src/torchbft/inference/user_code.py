@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from torchbft.primitives.errors import TorchbftError, UserCodeError
 
-_T = TypeVar("_T")
 
-
-def call_user_code(work: Callable[[], _T]) -> _T:
+def call_user_code[T](work: Callable[[], T]) -> T:
     """Return ``work()``, wrapping any exception other than a ``TorchbftError``."""
     try:
         return work()

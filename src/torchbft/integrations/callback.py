@@ -135,7 +135,7 @@ class BaseSwarmCallback:
         self._scoring: Callable[[Swarm], None] | None = None
         self._loader: Any = None
         self._holds_agreed = False
-        self._repeated: Generator[Any, None, None] | None = None
+        self._repeated: Generator[Any] | None = None
         self._batch_size = 0
         self._accumulate = 1
         self._share = (0, 1)

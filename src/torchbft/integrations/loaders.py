@@ -43,7 +43,7 @@ def assigned_loader(swarm: Swarm, loader: DataLoader[Any], batch_size: int) -> D
     return DataLoader(loader.dataset, batch_sampler=sampler, **options)
 
 
-def repeat_loader(swarm: Swarm, loader: Iterable[Any]) -> Generator[Any, None, None]:
+def repeat_loader(swarm: Swarm, loader: Iterable[Any]) -> Generator[Any]:
     """Return pass after pass of ``loader``. It raises ConfigError if a pass is empty."""
     sampler = getattr(batch_sampler_of(loader), "sampler", None)
     passes = Passes(loader, swarm.round, (loader, sampler))

@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from torchbft import attacks
 from torchbft.local.swarm import InstalledAttack, LocalRun, SwarmPlan
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
 NO_ATTACK = ("none", "")
 DEMO_LEARNERS = 4
-_T = TypeVar("_T")
 
 
 def _is_by_workers(attack: str) -> bool:
@@ -197,15 +196,15 @@ def _oracle_for(run: RunSpec, attacker: PeerId, oracle: Oracle | None) -> Oracle
     return type(oracle)(oracle.folder, {*oracle.honest} & {*topology_of(run).neighbours[attacker]})
 
 
-def train_undefended(
+def train_undefended[T](
     local: LocalRun,
     attack: str,
     attackers: Sequence[PeerId],
     strength: float | None,
-    train: Callable[..., _T],
+    train: Callable[..., T],
     *,
     with_rule: bool = False,
-) -> _T | None:
+) -> T | None:
     """Call ``train`` with the ``simulate`` options for an unchecked plain mean under attack.
 
     With ``with_rule``, the options are for the run's rule and its f, without screening.

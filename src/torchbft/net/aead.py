@@ -24,7 +24,7 @@ import socket
 import ssl
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -44,8 +44,6 @@ AES-GCM.
 
 _TLS_HEADER_BYTES = 5
 """A TLS record header: type (1), version (2) and length (2)."""
-
-T = TypeVar("T")
 
 
 class TamperedError(Exception):
@@ -154,7 +152,7 @@ class KeyExchange:
             raise DecodeError("the peer sent no traffic key", code="handshake-failed")
         return SessionKeys(TrafficKey(key), TrafficKey(received))
 
-    async def _drive(self, call: Callable[[], T]) -> T:
+    async def _drive[T](self, call: Callable[[], T]) -> T:
         """Exchange TLS records with the socket until ``call`` succeeds."""
         while True:
             try:

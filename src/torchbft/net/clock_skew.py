@@ -106,7 +106,7 @@ async def read_clock(
                 await asyncio.get_running_loop().sock_sendall(sock, query)
                 reply = await recv_exactly(sock, TIME_BYTES + SIGNATURE_BYTES)
                 after = time.time_ns()
-    except (OSError, DecodeError):
+    except OSError, DecodeError:
         return None
     now, signature = reply[:TIME_BYTES], reply[TIME_BYTES:]
     body = _signed_bytes(run_id, member.name, nonce, now)

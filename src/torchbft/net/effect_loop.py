@@ -20,7 +20,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from torchbft.net.control import ControlChannel
 from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Send, Tick
@@ -28,7 +28,6 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.ids import PeerId
 from torchbft.storage.wal import AppendLog
 
-_T = TypeVar("_T")
 ErrorHandler = Callable[[BaseException], None]
 
 
@@ -109,10 +108,10 @@ class EffectLoop:
             self._loop.call_soon(self._drain)
         self._inbox.append(Received(sender, message))
 
-    def in_thread(
+    def in_thread[T](
         self,
-        work: Callable[[], _T],
-        then: Callable[[_T], None],
+        work: Callable[[], T],
+        then: Callable[[T], None],
         on_error: ErrorHandler | None = None,
     ) -> None:
         """Run ``work`` on the worker thread, then call ``then`` with its result on the event loop.
@@ -123,7 +122,7 @@ class EffectLoop:
             on_error: Replaces the loop's error handler for exceptions from either.
         """
 
-        def finished(job: asyncio.Future[_T]) -> None:
+        def finished(job: asyncio.Future[T]) -> None:
             if job.cancelled():
                 return
             job.exception()  # retrieve it, or asyncio logs one that arrives after the stop

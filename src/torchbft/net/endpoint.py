@@ -272,7 +272,7 @@ class Endpoint:
         for _ in range(ACCEPTS_PER_WAKE):
             try:
                 sock, address = listener.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 if error.errno not in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
@@ -417,7 +417,7 @@ class Endpoint:
         sock.close()
         try:
             striped = await self.stripes.connect(peer)
-        except (OSError, DecodeError):  # as from a release without stripes
+        except OSError, DecodeError:  # as from a release without stripes
             async with self._connect(contact, _SERVICE_NUMBERS[service]) as sock:
                 yield sock
         else:

@@ -168,7 +168,7 @@ class GuestClient:
                 writer.write(self._preamble)
                 try:
                     await writer.start_tls(self._context, server_hostname="torchbft")
-                except (ConnectionError, ssl.SSLError):
+                except ConnectionError, ssl.SSLError:
                     raise GuestRejectedError("it rejected the handshake") from None
                 writer.write(frame(QUERY, query))
                 return await _read_frame(reader, REPLY, MAX_REPLY_BYTES)

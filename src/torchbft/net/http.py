@@ -116,7 +116,7 @@ class HttpServer:
         try:
             async with asyncio.timeout(self._timeout):
                 head, body = await _receive(connection, reader, *self._limits)
-        except (DecodeError, TimeoutError):
+        except DecodeError, TimeoutError:
             return HttpResponse(HTTPStatus.BAD_REQUEST)
         assert isinstance(head, h11.Request)
         if error := cross_site_error(head.headers):

@@ -155,7 +155,7 @@ def _reserve_block(pid: int) -> tuple[socket.socket, Iterator[int]]:
 def _first_ephemeral_port() -> int:
     try:
         return int(EPHEMERAL_RANGE_FILE.read_text().split()[0])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return DEFAULT_FIRST_EPHEMERAL
 
 

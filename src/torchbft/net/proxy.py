@@ -143,7 +143,7 @@ async def connect_through(proxy: str, host: str, port: int) -> socket.socket:
         try:
             async with asyncio.timeout(PROXY_SECONDS):
                 reply = await _request_tunnel(sock, target, credentials)
-        except (OSError, h11.ProtocolError):
+        except OSError, h11.ProtocolError:
             hint = "check that HTTPS_PROXY names an HTTP proxy, and that it can reach this address"
             raise HopError(hop, f"no valid answer to CONNECT {target}", hint) from None
         if (status := reply.status_code) // 100 == 2:
@@ -219,7 +219,7 @@ def _https_context(paths: tuple[str, ...]) -> ssl.SSLContext:
                 context.load_verify_locations(capath=path)
             elif path:
                 _load_authorities(context, Path(path))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             hint = "name a file of certificates in PEM format"
             raise HopError(name, f"cannot read a certificate from {path}", hint) from None
     return context

@@ -249,8 +249,7 @@ class _TensorLink(MeteredLink):
     def resume_writing(self) -> None:
         """Resume writing in the next event loop iteration.
 
-        If a write failed inside this callback, Python 3.11's asyncio would report the lost
-        connection twice and raise.
+        If a write failed inside this callback, asyncio could report the lost connection twice.
         """
         self._writable = True
         self._loop.call_soon(self._flush)

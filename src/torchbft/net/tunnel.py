@@ -149,7 +149,7 @@ class Tunnels:
     async def _answer(self, caller: PeerId) -> None:
         try:
             self._accept(await self._dial(caller, ANSWER), caller)
-        except (OSError, DecodeError):
+        except OSError, DecodeError:
             pass  # the caller times out, and reports that
         finally:
             self._answering[caller] -= 1

@@ -144,5 +144,5 @@ def load_form(folder: Path) -> ExportForm | None:
     """Return the digests that the trainer has written into its member's directory, if any."""
     try:
         return decode((folder / FORM_FILE).read_bytes(), ExportForm)
-    except (OSError, DecodeError):
+    except OSError, DecodeError:
         return None

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cache
 from pkgutil import resolve_name
-from typing import Any, Generic, Literal, TypeVar, cast
+from typing import Any, Literal, cast
 
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.formats import Flag
@@ -23,7 +23,6 @@ LayerName = Literal[
 NEEDS_TASK_HINT = "pin a task with --task file.py:Class, and use torchbft join or torchbft.train"
 SAME_MODEL_REASON = "other members must run the same model, and local tensors are never sent"
 
-_T = TypeVar("_T")
 _tables: list[Callable[[], Sequence[Feature]]] = []
 _caches: list[Callable[[], None]] = []
 
@@ -76,27 +75,27 @@ class Feature:
 
 
 @dataclass(frozen=True)
-class Layer(Generic[_T]):
+class Layer[T]:
     """A place where features extend the core. Its type argument is the type of their parts."""
 
     name: LayerName
 
-    def part_of(self, feature: Feature) -> _T:
+    def part_of(self, feature: Feature) -> T:
         """Import and return a feature's part. Raises KeyError if it has none in this layer."""
         found = feature.parts[self.name]
-        return cast(_T, resolve_name(found) if isinstance(found, str) else found)
+        return cast(T, resolve_name(found) if isinstance(found, str) else found)
 
     def features(self) -> list[Feature]:
         """Return the features that have a part in this layer."""
         return [feature for feature in features() if self.name in feature.parts]
 
-    def parts(self, run: object = None) -> list[_T]:
+    def parts(self, run: object = None) -> list[T]:
         """Return the parts of the features that a run enables, or of all without a run."""
         chosen = (x for x in self.features() if run is None or x.is_enabled(run))
         return list(dict.fromkeys(map(self.part_of, chosen)))
 
 
-def cached(function: Callable[[], _T]) -> Callable[[], _T]:
+def cached[T](function: Callable[[], T]) -> Callable[[], T]:
     """Cache a value that is derived from the registry, until the registry changes."""
     wrapped = cache(function)
     _caches.append(wrapped.cache_clear)

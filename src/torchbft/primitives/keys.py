@@ -124,7 +124,7 @@ class KeyRing:
 def _verify(public: bytes, message: bytes, signature: bytes) -> bool:
     try:
         bindings.crypto_sign_open(signature + message, public)
-    except (BadSignatureError, ValueError, TypeError):
+    except BadSignatureError, ValueError, TypeError:
         return False
     return True
 

@@ -100,7 +100,7 @@ def available_memory() -> int:
     """Return the bytes that this process can take without swapping, or 0 if that is unknown."""
     try:
         limits = [1024 * _fields(PROC / "meminfo")["MemAvailable:"]]
-    except (OSError, KeyError, ValueError):
+    except OSError, KeyError, ValueError:
         return 0
     for group, limit in _memory_limits():
         with suppress(OSError, ValueError):

@@ -11,13 +11,12 @@ import re
 from collections.abc import Callable
 from functools import cache
 from itertools import accumulate
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 import msgspec
 
 MAX_DEPTH = 64
 
-_T = TypeVar("_T")
 _Text = bytes | bytearray | memoryview | str | msgspec.Raw
 _STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 _OTHER = bytes(set(range(256)) - set(b'"[{]}'))
@@ -37,7 +36,7 @@ def check_depth(text: _Text) -> None:
 
 
 @overload
-def decode_json(text: _Text, type_: type[_T]) -> _T: ...
+def decode_json[T](text: _Text, type_: type[T]) -> T: ...
 @overload
 def decode_json(text: _Text, type_: Any = ...) -> Any: ...
 def decode_json(text: _Text, type_: Any = Any) -> Any:

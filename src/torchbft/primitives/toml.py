@@ -12,7 +12,7 @@ import tomllib
 import unicodedata
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import inspect
@@ -26,7 +26,6 @@ MAX_KEY_PARTS = 16
 MAX_TABLES = 20_000
 """Limit on the dots and opening brackets in a file. Each can cost the parser a kilobyte."""
 
-_T = TypeVar("_T")
 # The closing quotes are optional, so that an unterminated string is not scanned repeatedly.
 _STRING_OR_COMMENT = re.compile(
     r'"""(?:[^"\\]|\\.|"(?!""))*"{0,5}'
@@ -82,7 +81,7 @@ def unicode_forms(text: str) -> list[str]:
     return list(dict.fromkeys(forms))
 
 
-def decode_toml(text: str, type_: type[_T]) -> _T:
+def decode_toml[T](text: str, type_: type[T]) -> T:
     """Parse ``text`` in linear time and memory, and convert it to ``type_``.
 
     Raises:
@@ -122,7 +121,7 @@ def _syntax_hint(syntax: str) -> str:
     return f"line {line} has a {name.lower()} (U+{ord(found[0]):04X}); retype it in plain ASCII"
 
 
-def convert(document: object, type_: type[_T]) -> _T:
+def convert[T](document: object, type_: type[T]) -> T:
     """Convert parsed TOML to ``type_``.
 
     Raises:

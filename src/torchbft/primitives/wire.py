@@ -7,7 +7,7 @@ bounds the nesting, so it must not be recursive, contain ``Any`` or skip unknown
 
 from __future__ import annotations
 
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
@@ -32,7 +32,6 @@ class Wire(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     """Base class of wire messages, which are encoded as arrays of all fields in declared order."""
 
 
-_T = TypeVar("_T")
 _ENCODER = msgspec.msgpack.Encoder()
 _DECODERS: dict[object, msgspec.msgpack.Decoder[object]] = {}
 
@@ -42,7 +41,7 @@ def encode(value: object) -> bytes:
     return _ENCODER.encode(value)
 
 
-def decode(data: bytes | memoryview, type_: type[_T], *, limit: int = MAX_ITEM_BYTES) -> _T:
+def decode[T](data: bytes | memoryview, type_: type[T], *, limit: int = MAX_ITEM_BYTES) -> T:
     """Decode untrusted bytes, using O(``limit``) memory.
 
     Args:

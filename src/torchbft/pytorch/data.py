@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence, Sized
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -15,7 +15,7 @@ from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.tensors.files.state_root import tensor_view
 
-Batch: TypeAlias = Any
+type Batch = Any
 """The result of collating a list of samples."""
 
 _SAME_DATASET = "every member must hold the dataset that the run file describes"

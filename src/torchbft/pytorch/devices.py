@@ -78,9 +78,6 @@ def tf32_operators() -> list[str]:
     """Return which of ``cuda.matmul`` and ``cudnn``, in ``torch.backends``, may compute in TF32."""
     matmul: Any = torch.backends.cuda.matmul
     cudnn: Any = torch.backends.cudnn
-    if not hasattr(cudnn, "conv"):  # before torch 2.9
-        settings = {"cuda.matmul": matmul.allow_tf32, "cudnn": cudnn.allow_tf32}
-    else:  # reading the older switches raises if a script has used the newer ones
-        precisions = {"cuda.matmul": matmul.fp32_precision, "cudnn": cudnn.conv.fp32_precision}
-        settings = {name: precision == "tf32" for name, precision in precisions.items()}
-    return [name for name, is_allowed in settings.items() if is_allowed]
+    # Reading ``allow_tf32`` instead raises if a script has set these.
+    precisions = {"cuda.matmul": matmul.fp32_precision, "cudnn": cudnn.conv.fp32_precision}
+    return [name for name, precision in precisions.items() if precision == "tf32"]

@@ -587,7 +587,7 @@ class LoopDriver:
 
     def _rounds(
         self, read: RoundReader, guard: PrefetchGuard, source: LoopSource
-    ) -> Generator[Batch, None, None]:
+    ) -> Generator[Batch]:
         """Yield all remaining batches. Only the loop's body is observed by ``guard``."""
         self._check_only_loop()
         cycle = self.cycle

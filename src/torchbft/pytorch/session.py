@@ -50,7 +50,7 @@ from torchbft.pytorch.loading.prefetch import reject_worker_process
 from torchbft.pytorch.loading.rehearsal import Rehearsal
 from torchbft.pytorch.loading.sampling import RoundBatchSampler
 from torchbft.pytorch.loading.streams import Passes
-from torchbft.pytorch.loading.workers import ReadOptions
+from torchbft.pytorch.loading.workers import ReadOptions, reject_importing_worker
 from torchbft.pytorch.reporting.progress import Metrics
 from torchbft.pytorch.round.measurement import Measured
 from torchbft.pytorch.round.optimizers.kind import optimizer_profile, report_optimizers
@@ -724,6 +724,7 @@ def join(
         ('finished', 6)
     """
     arguments = dict(locals())
+    reject_importing_worker()
     if not isinstance(model, nn.Module):
         raise MisuseError(
             f"model must be an nn.Module, got a {type(model).__name__}",

@@ -12,6 +12,7 @@ import hashlib
 import importlib.util
 import inspect
 import logging
+import multiprocessing
 import sys
 from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -19,6 +20,7 @@ from importlib.abc import SourceLoader
 from itertools import product
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -434,9 +436,11 @@ def import_source(path: Path, source: bytes) -> ModuleType:
         source: The file's content.
     """
     name = f"torchbft_task_{hashlib.sha256(source).hexdigest()[:16]}"
-    spec = importlib.util.spec_from_loader(
-        name, _PinnedSourceLoader(path, source), origin=str(path)
-    )
+    if multiprocessing.get_start_method() == "forkserver":
+        # Only a forked DataLoader worker has this module, since no file has its name.
+        multiprocessing.set_start_method("fork", force=True)
+    loader: Any = _PinnedSourceLoader(path, source)
+    spec = importlib.util.spec_from_loader(name, loader, origin=str(path))
     if spec is None or spec.loader is None:
         raise ConfigError("cannot be imported", where=str(path), code="bad-task-file")
     module = importlib.util.module_from_spec(spec)

@@ -13,7 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -59,8 +59,6 @@ STALE_SECONDS = 30.0
 """A peer that has written nothing for this long is no longer counted as active."""
 MAX_READ_BYTES = 256 * 1024 * 1024
 """Limit per trace and refresh. 200 rounds take about 1 MiB."""
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -607,7 +605,7 @@ def median(values: Iterable[float | None]) -> float | None:
     return float(statistics.median(known)) if known else None
 
 
-def plurality(records: list[_T], key: Callable[[_T], object]) -> _T:
+def plurality[T](records: list[T], key: Callable[[T], object]) -> T:
     """Return the first record with the most common key. ``records`` must not be empty."""
     most_common = Counter(map(key, records)).most_common(1)[0][0]
     return next(record for record in records if key(record) == most_common)
@@ -680,7 +678,7 @@ class RunFollower:
     def _read_demo(self) -> None:
         try:
             content = decode_json((self.view.run_dir / "demo.json").read_bytes())
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             return
         self.view.demo = content if isinstance(content, dict) else {}
 
@@ -702,11 +700,11 @@ class RunFollower:
                 continue
 
 
-def median_reported(
+def median_reported[T](
     view: RunView,
-    part: Callable[[PeerStatus], _T | None],
-    size: Callable[[_T], tuple[int, ...]] = lambda _: (),
-) -> _T | None:
+    part: Callable[[PeerStatus], T | None],
+    size: Callable[[T], tuple[int, ...]] = lambda _: (),
+) -> T | None:
     """Return the median of a part of the unsigned statuses, ordered by ``size``, then by height.
 
     A forged status can claim any height, but cannot move the size beyond those of the others.

@@ -83,7 +83,7 @@ class SiteGains(msgspec.Struct, frozen=True):
         widths = [max(map(len, column)) for column in zip(*table, strict=True)]
         yield f"\n{self.caption}"
         for row in table:
-            yield "  ".join(map(str.ljust, row, widths)).rstrip()
+            yield "  ".join(map(str.ljust, row, widths, strict=True)).rstrip()
         yield ""
         yield from self.advice()
 

@@ -146,7 +146,7 @@ def stop_lock_holder(folder: Path, pid: int, name: str = LOCK_NAME) -> bool:
 def _try_lock(descriptor: int, kind: int) -> bool:
     try:
         fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
-    except (BlockingIOError, PermissionError):  # the second on SMB
+    except BlockingIOError, PermissionError:  # the second on SMB
         return False
     except OSError as error:
         raise StorageError(
@@ -161,7 +161,7 @@ def _try_lock(descriptor: int, kind: int) -> bool:
 def _read_record(descriptor: int) -> bytes:
     try:
         return os.pread(descriptor, 32, 0)
-    except (BlockingIOError, PermissionError):  # on SMB, only the holder can read a locked file
+    except BlockingIOError, PermissionError:  # on SMB, only the holder can read a locked file
         return b""
 
 

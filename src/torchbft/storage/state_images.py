@@ -16,7 +16,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from io import BufferedReader
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 
@@ -32,8 +31,6 @@ MAX_IMAGES = 3
 """The current state, the next, and one that a reader has not released yet."""
 HEADER_SLACK = 1 << 20
 """The header's length varies from round to round."""
-
-_T = TypeVar("_T")
 
 
 class _Lease(np.ndarray):
@@ -65,7 +62,7 @@ class StateImage:
             return True
         return False
 
-    def fill(self, size: int, write: Callable[[memoryview], _T]) -> tuple[_T, BufferedReader]:
+    def fill[T](self, size: int, write: Callable[[memoryview], T]) -> tuple[T, BufferedReader]:
         """After ``claim``, pass ``size`` bytes to ``write``. Return its result and a reader."""
         os.ftruncate(self._descriptor, size)
         lease = np.frombuffer(self._memory, np.uint8, size).view(_Lease)

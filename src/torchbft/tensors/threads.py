@@ -14,7 +14,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from functools import cache
 from itertools import chain, islice
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -23,8 +23,6 @@ JOB_VALUES = 1 << 18
 QUEUED_PER_THREAD = 4
 """Jobs that may be unfinished at a time. This bounds the memory of their arguments and results."""
 
-_T = TypeVar("_T")
-_R = TypeVar("_R")
 
 _count: Callable[[], int] = torch.get_num_threads
 _this_thread = threading.local()
@@ -88,7 +86,7 @@ class Jobs:
         if error_type is None:
             self._forget_finished()
 
-    def start(self, job: Callable[..., _R], *arguments: Any) -> Callable[[], _R]:
+    def start[R](self, job: Callable[..., R], *arguments: Any) -> Callable[[], R]:
         """Start a job once few others are queued, and return a function that waits for it."""
         if self.threads == 1:
             result = job(*arguments)
@@ -116,7 +114,7 @@ class Jobs:
         self._unfinished = unfinished
 
 
-def map_in_order(function: Callable[[_T], _R], items: Iterable[_T], values: int) -> Iterator[_R]:
+def map_in_order[T, R](function: Callable[[T], R], items: Iterable[T], values: int) -> Iterator[R]:
     """Like ``map``, on threads. Each call works on about ``values`` values."""
     rest = iter(items)
     size = -(-JOB_VALUES // max(values, 1))
@@ -126,7 +124,7 @@ def map_in_order(function: Callable[[_T], _R], items: Iterable[_T], values: int)
         if jobs.threads == 1:
             yield from map(function, chain(*first, rest))
             return
-        started: deque[Callable[[], list[_R]]] = deque()
+        started: deque[Callable[[], list[R]]] = deque()
         for batch in chain(first, batches):
             started.append(jobs.start(lambda own: [*map(function, own)], batch))
             if len(started) > QUEUED_PER_THREAD * jobs.threads:
@@ -135,6 +133,6 @@ def map_in_order(function: Callable[[_T], _R], items: Iterable[_T], values: int)
             yield from started.popleft()()
 
 
-def for_each(function: Callable[[_T], object], items: Iterable[_T], values: int) -> None:
+def for_each[T](function: Callable[[T], object], items: Iterable[T], values: int) -> None:
     """Like ``map_in_order``, for a function without a result."""
     deque(map_in_order(function, items, values), maxlen=0)

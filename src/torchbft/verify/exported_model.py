@@ -170,7 +170,7 @@ class ExportedModel:
             try:
                 self._check_unchanged()
                 self._check_written(temporary)
-            except (StorageError, DecodeError):
+            except StorageError, DecodeError:
                 temporary.unlink()
                 raise
 

@@ -45,7 +45,7 @@ def _stored_run_id(peer_dir: Path) -> str:
     try:
         with (peer_dir / RUN_ID_FILE).open("rb") as file:
             return bytes.fromhex(file.read(64).decode()).hex()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 

@@ -177,7 +177,7 @@ def test_state_sync_leaves_a_gap_in_the_log(recorded: dict[str, Any], tmp_path: 
 def peer_source(*logs: list[bytes]) -> PeerBlockSource:
     """Return a source of peers with these logs, each of which serves two records per request."""
 
-    async def have(height: int) -> AsyncGenerator[list[bytes], None]:
+    async def have(height: int) -> AsyncGenerator[list[bytes]]:
         for log in logs:
             yield log[height - 1 : height + 1]
 

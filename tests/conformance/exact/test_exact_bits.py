@@ -14,7 +14,7 @@ import exact_cases
 from torchbft import exact
 from torchbft.exact import operators
 
-FROZEN = {(1, "2.7"): "de6a60c1bf5253b3", (1, "2.15"): "821387a919138511"}
+FROZEN = {(1, "2.15"): "821387a919138511", (1, "2.16"): "821387a919138511"}
 """By ``exact.VERSION`` and torch release. A change of any bit needs a new version."""
 FROZEN_OPERATORS = json.loads(Path(__file__).with_name("frozen_operators.json").read_text())
 

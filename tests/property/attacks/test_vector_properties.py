@@ -49,7 +49,7 @@ def test_shape_dtype_determinism_and_no_side_effects(name: str, view: attacks.Ve
     assert same(first_D, second_D)
     assert bool(torch.isfinite(first_D).all()) == (name not in NON_FINITE)
     first_D.fill_(1.0)
-    assert all(map(torch.equal, inputs, before))
+    assert all(map(torch.equal, inputs, before, strict=True))
 
 
 @pytest.mark.parametrize("name", ["gaussian", "nan", "inf"])

@@ -366,7 +366,7 @@ def _differs(setting: tuple[int, int], seeds: range) -> bool:
     for seed in seeds:
         try:
             play(*setting, seed)
-        except (AssertionError, StopIteration):
+        except AssertionError, StopIteration:
             return True
     return False
 

@@ -238,7 +238,7 @@ def engine_file(run_file: Path, monkeypatch: pytest.MonkeyPatch, engine_port: in
 
 def test_the_cometbft_binary_and_port_are_checked(engine_file: Path, engine_port: int) -> None:
     result = result_of(engine_file, "CometBFT")
-    assert (result.state, result.detail) == ("ok", "v0.40.0 at /opt/cometbft")
+    assert (result.state, result.detail) == ("ok", "v0.40.1 at /opt/cometbft")
     assert states(engine_file)[f"port {engine_port}"] == "ok"
     with socket.create_server(("127.0.0.1", engine_port)):
         assert states(engine_file)[f"port {engine_port}"] == "fail"

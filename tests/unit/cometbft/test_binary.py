@@ -36,7 +36,7 @@ def program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_the_version_is_read_from_the_build_information(program: Path) -> None:
-    assert read_main_module(program) == (MODULE, "v0.40.0")
+    assert read_main_module(program) == (MODULE, "v0.40.1")
     assert find_binary() == program
 
 
@@ -53,7 +53,7 @@ def test_the_pinned_version_matches_the_makefile() -> None:
         (go_program(module="example.org/fork"), "cometbft-version", "example.org/fork"),
         (go_program(version="(devel)"), "cometbft-version", "(devel)"),
         (go_program(flags=0), UNREADABLE, ""),
-        (b"#!/bin/sh\necho v0.40.0\n", UNREADABLE, ""),
+        (b"#!/bin/sh\necho v0.40.1\n", UNREADABLE, ""),
         (b"", UNREADABLE, ""),
         (b"\0" + go_program(), UNREADABLE, ""),
         (go_program()[:4140], UNREADABLE, ""),

@@ -197,7 +197,10 @@ def test_an_absent_or_silent_engine_is_an_rpc_error(tmp_path: Path) -> None:
         call_server(tmp_path, lambda _: b"", RpcClient.status)
 
     async def silent() -> None:
-        server = await asyncio.start_unix_server(lambda *_: None, tmp_path / "silent")
+        connections = []  # one that nothing refers to is closed
+        server = await asyncio.start_unix_server(
+            lambda _, writer: connections.append(writer), tmp_path / "silent"
+        )
         try:
             await RpcClient(str(tmp_path / "silent"), seconds=0.01).status()
         finally:

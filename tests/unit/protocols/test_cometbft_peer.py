@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -39,7 +39,6 @@ from torchbft.protocols.round.roles import interface as rounds
 
 START_ROOT = sha256("test/start")
 A, B, C, D = NAMES = tuple(PeerId(f"peer-{i}") for i in range(4))
-_T = TypeVar("_T")
 
 
 def engine_run(kind: Any = "cometbft", seed: str = "07") -> RunSpec:
@@ -56,7 +55,7 @@ def peer(name: PeerId = A, records: dict[str, list[bytes]] | None = None) -> Com
     return made
 
 
-def of_type(effects: Iterable[Effect], kind: type[_T]) -> list[_T]:
+def of_type[T](effects: Iterable[Effect], kind: type[T]) -> list[T]:
     return [effect for effect in effects if isinstance(effect, kind)]
 
 

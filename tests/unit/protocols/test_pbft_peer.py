@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import pytest
@@ -53,8 +53,6 @@ LIMIT = 60.0
 """Virtual seconds. Without losses, a round of four takes less than one."""
 A, B, C, D = (PeerId(f"peer-{i}") for i in range(4))
 
-_T = TypeVar("_T")
-
 
 def two_round_run(n: int = 4) -> RunSpec:
     run = run_among((A, B, C, D)[:n], data=Data(samples=1000), training=Training(rounds=2))
@@ -71,7 +69,7 @@ def machine(
     return PbftPeer(run, name, voting_key(name), sha256("secret", name.encode()), records or {})
 
 
-def of_type(effects: Iterable[Effect], kind: type[_T]) -> list[_T]:
+def of_type[T](effects: Iterable[Effect], kind: type[T]) -> list[T]:
     return [effect for effect in effects if isinstance(effect, kind)]
 
 
@@ -163,7 +161,7 @@ class Hosts:
     def all_at(self, height: int) -> bool:
         return all(each.height >= height for each in self.machines.values())
 
-    def of(self, name: PeerId, kind: type[_T]) -> list[_T]:
+    def of[T](self, name: PeerId, kind: type[T]) -> list[T]:
         return of_type(self.emitted[name], kind)
 
 

@@ -461,7 +461,6 @@ def other_defaults() -> Iterator[None]:
     yield
     torch.set_default_dtype(torch.float32)
     torch.set_default_device(None)
-    del torch._GLOBAL_DEVICE_CONTEXT.device_context  # or get_default_device raises in torch 2.7
 
 
 @pytest.mark.covering

@@ -145,7 +145,7 @@ def test_the_digits_keep_their_released_digest_and_images() -> None:
     released = "04a9365a48af754ba9493649eabc366f265ee164a034fb2ca12a83558d95ea17"
     assert source_digest(load_task("digits")) == released
     pixels, labels = map(torch.tensor, datasets.load_digits(return_X_y=True))
-    assert all(map(torch.equal, load_digits(), (pixels.float() / 16, labels)))
+    assert all(map(torch.equal, load_digits(), (pixels.float() / 16, labels), strict=True))
 
 
 def test_shipped_tasks_have_digests_too() -> None:

@@ -399,5 +399,5 @@ def _genesis_config_bytes(app_state: bytes) -> bytes:
     """Return the encoded ``GenesisConfig`` in ``app_state``, or empty bytes if there is none."""
     try:
         return bytes.fromhex(decode_json(app_state)["genesis"])
-    except (ValueError, KeyError, TypeError, MsgspecError):
+    except ValueError, KeyError, TypeError, MsgspecError:
         return b""

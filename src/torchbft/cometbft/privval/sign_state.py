@@ -111,7 +111,7 @@ class SignState:
     def _lock(self) -> None:
         try:
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except (BlockingIOError, PermissionError):  # the second on SMB
+        except BlockingIOError, PermissionError:  # the second on SMB
             raise StorageError(
                 "another process is signing with this key",
                 where=str(self.path),

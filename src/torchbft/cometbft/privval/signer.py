@@ -12,8 +12,6 @@ Vote extensions are not used and never signed.
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from google.protobuf.message import DecodeError as ProtobufError
 from google.protobuf.timestamp_pb2 import Timestamp
 
@@ -34,7 +32,6 @@ HASH_BYTES = 32
 NANOSECONDS = 10**9
 
 Canonical = pb.CanonicalVote | pb.CanonicalProposal
-_C = TypeVar("_C", pb.CanonicalVote, pb.CanonicalProposal)
 
 
 class SigningError(Exception):
@@ -125,7 +122,9 @@ def canonical_proposal(proposal: pb.Proposal, chain_id: str) -> pb.CanonicalProp
     return _copy_common_fields(proposal, canonical)
 
 
-def _copy_common_fields(source: pb.Vote | pb.Proposal, canonical: _C) -> _C:
+def _copy_common_fields[C: (pb.CanonicalVote, pb.CanonicalProposal)](
+    source: pb.Vote | pb.Proposal, canonical: C
+) -> C:
     """Validate and copy the shared fields one by one, so that unknown fields are never signed."""
     if not 1 <= source.height <= MAX_HEIGHT or not 0 <= source.round <= MAX_ROUND:
         raise SigningError(f"invalid height {source.height} or round {source.round}")

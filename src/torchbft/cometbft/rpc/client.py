@@ -170,7 +170,7 @@ def _parsing(where: str) -> Iterator[None]:
     """Turn the errors from picking apart unexpected JSON into an RpcError."""
     try:
         yield
-    except (KeyError, TypeError, ValueError, AttributeError, OverflowError, MsgspecError):
+    except KeyError, TypeError, ValueError, AttributeError, OverflowError, MsgspecError:
         raise RpcError(
             "malformed response", where=where, hint=_HINT, code="rpc-malformed"
         ) from None

@@ -13,7 +13,7 @@ import base64
 import binascii
 import re
 from datetime import UTC, datetime
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
@@ -209,10 +209,7 @@ class _StatusResult(_Json, frozen=True):
     sync_info: _SyncInfo
 
 
-_T = TypeVar("_T")
-
-
-def _convert(result: object, type_: type[_T]) -> _T:
+def _convert[T](result: object, type_: type[T]) -> T:
     try:
         return msgspec.convert(result, type_)
     except (msgspec.ValidationError, UnicodeError, OverflowError, RecursionError) as error:
@@ -229,7 +226,7 @@ def _hex(text: str) -> bytes:
 def _base64(text: str | None) -> bytes:
     try:
         return base64.b64decode(text or "", validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise DecodeError("a value in CometBFT's RPC result is not base64") from None
 
 

@@ -52,7 +52,7 @@ continues with a gap, since the members that have the blocks may be gone for goo
 """
 
 
-PeerBlockSource = Callable[[int], AsyncGenerator[Iterable[bytes], None]]
+PeerBlockSource = Callable[[int], AsyncGenerator[Iterable[bytes]]]
 """Yields batches of unverified records from a height on, one batch per responding member."""
 
 

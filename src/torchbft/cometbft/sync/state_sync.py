@@ -64,7 +64,7 @@ class ChainPeers:
     connected: Callable[[], Collection[PeerId]]
     voters: Callable[[], Collection[PeerId]] = frozenset
 
-    async def blocks(self, height: int) -> AsyncGenerator[Iterable[bytes], None]:
+    async def blocks(self, height: int) -> AsyncGenerator[Iterable[bytes]]:
         """Ask f + 1 members for records from ``height``, and yield their batches as they arrive.
 
         At least one of them is honest. A member without new records responds once it has some.
@@ -183,7 +183,7 @@ class SnapshotSync:
     async def _block_range(self, name: PeerId) -> tuple[int, int] | None:
         try:
             return parse_heights(await self._peers.relay.call(name, "status"))
-        except (RpcError, DecodeError):
+        except RpcError, DecodeError:
             return None
 
     async def _fetch_root(self, names: Collection[PeerId]) -> TrustedHead | None:

@@ -32,7 +32,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -58,9 +58,6 @@ INPUT_BITS, INPUT_RANGE_BITS, WEIGHT_BITS = 21, 7, 19
 """Inputs are clamped to |x| <= 2⁷, in steps of 2⁻¹⁴. 2²¹ · 2¹⁹ · 4096 inputs = 2⁵²."""
 EXACT_WIDTH = 4096
 LARGEST_SUM = 2.0**52
-
-
-_Norms = TypeVar("_Norms", Tensor, NDArray[Any])
 
 
 class ProductVerifier(Protocol):
@@ -190,9 +187,10 @@ class FloatVerifier:
         return torch.from_numpy(np.isfinite(size_T) & ~right_T)
 
 
-def _scale(x: _Norms, y: _Norms, weight: float) -> _Norms:
+def _scale[Norms: (Tensor, NDArray[Any])](x: Norms, y: Norms, weight: float) -> Norms:
     """Return s from the norms of x, y and W. Falsifying y barely increases it."""
-    return (weight * x + OUTPUTS_WEIGHT * y) * ROUNDING
+    scale: Norms = (weight * x + OUTPUTS_WEIGHT * y) * ROUNDING
+    return scale
 
 
 @dataclass(frozen=True)

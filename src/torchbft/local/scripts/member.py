@@ -12,7 +12,7 @@ import time
 import traceback
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -27,7 +27,6 @@ from torchbft.primitives.site_facts import SiteFacts
 if TYPE_CHECKING:
     from torchbft.pytorch.loading.rehearsal import Rehearsal
 
-_T = TypeVar("_T")
 
 RESULT_FILE = "script.json"
 FOOTPRINT_FILE = "script-model.json"
@@ -163,7 +162,7 @@ def _own_traceback(error: Exception, script: str) -> str:
     return text.encode(errors="replace").decode()
 
 
-def read_published(path: Path, kind: type[_T]) -> _T | None:
+def read_published[T](path: Path, kind: type[T]) -> T | None:
     """Return what a member's script has published while it runs, if it has."""
     with suppress(OSError, msgspec.DecodeError):
         return decode_json(path.read_bytes(), kind)

@@ -70,7 +70,7 @@ class Fetcher:
             # Not asyncio.wait_for, which can swallow a cancellation.
             async with asyncio.timeout(download.sources.trial_seconds(peer)):
                 link = await self._links.connect(peer)
-        except (UnreachableError, TimeoutError):
+        except UnreachableError, TimeoutError:
             download.sources.record_attempt(peer, 0.0, self._now())
             return
         finally:

@@ -9,7 +9,6 @@ it takes the oldest that has more than all newer ones together.
 from __future__ import annotations
 
 from collections import Counter
-from typing import Generic, TypeVar
 
 Account = tuple[bytes, ...]
 ANONYMOUS: Account = ()
@@ -18,15 +17,14 @@ ANONYMOUS_SHARE, LEAST_ANONYMOUS = 1 / 8, 4
 """What they keep of a full relay. Every connection begins as one of them."""
 
 _RUN_DEPTH = 1
-_Connection = TypeVar("_Connection")
 
 
-class RelayAccounts(Generic[_Connection]):
+class RelayAccounts[Connection]:
     """The accounts of at most ``limit`` connections."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._owners: dict[_Connection, Account] = {}
+        self._owners: dict[Connection, Account] = {}
         """Oldest first."""
         self._loads = Counter[Account]()
         """The connections under each path that has any."""
@@ -35,7 +33,7 @@ class RelayAccounts(Generic[_Connection]):
         """Return the connections under each step of a path. The least loaded one is the safest."""
         return [self._loads[path] for path in _prefixes(account)]
 
-    def charge(self, connection: _Connection, account: Account) -> _Connection | None:
+    def charge(self, connection: Connection, account: Account) -> Connection | None:
         """Put a connection on an account. If the relay is now too full, return the one to close."""
         self.release(connection)
         self._owners[connection] = account
@@ -47,7 +45,7 @@ class RelayAccounts(Generic[_Connection]):
         self.release(oldest)
         return oldest
 
-    def release(self, connection: _Connection) -> None:
+    def release(self, connection: Connection) -> None:
         """Forget a connection, if it is known."""
         for path in _prefixes(self._owners.pop(connection, ANONYMOUS)):
             self._loads[path] -= 1

@@ -55,7 +55,7 @@ class _ListedRun(msgspec.Struct):
 def _listed_keys(run: bytes) -> set[bytes]:
     try:
         members = msgspec.msgpack.decode(run, type=_ListedRun).members
-    except (msgspec.DecodeError, RecursionError, ValueError):
+    except msgspec.DecodeError, RecursionError, ValueError:
         return set()
     return {bytes.fromhex(member.identity) for member in members}
 

@@ -141,7 +141,8 @@ def parse_token(text: str) -> Token | PublicToken:
     for digits, kind in product(pieces, kinds):
         with suppress(ValueError, DecodeError):
             body = base64.b32decode(digits.upper() + "=" * (-len(digits) % 8))[:-CHECKSUM_BYTES]
-            if (token := wire.decode(body, kind)).text() == PREFIX + digits:
+            token: Token | PublicToken = wire.decode(body, kind)
+            if token.text() == PREFIX + digits:
                 return token
     raise ConfigError(
         "the token was altered or is incomplete: its checksum does not match",

@@ -166,7 +166,7 @@ class StateSyncProtocol:
             return value and self._on_offer(sender, value)
         try:
             return self._offer(value)
-        except (DecodeError, StorageError):
+        except DecodeError, StorageError:
             return None  # a full or damaged disk must not let a request stop this node
 
     def _on_offer(self, sender: PeerId, offered: StateOffered) -> StateOffered | None:

@@ -62,5 +62,5 @@ def read_status(path: Path) -> PeerStatus | None:
     """Read a node's ``status.json``. Return None if it is missing or malformed."""
     try:
         return decode_json(path.read_bytes(), PeerStatus)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Annotated, TypeVar, cast
+from typing import Annotated, cast
 
 import msgspec
 
@@ -49,7 +49,6 @@ BATCH_BYTES = 2 * MAX_BLOCK_BYTES
 _MAX_COUNT = 2**62
 """The largest height or view on the wire, low enough that incrementing it cannot overflow."""
 
-_T = TypeVar("_T")
 WireHeight = Annotated[Height, msgspec.Meta(ge=1, le=_MAX_COUNT)]
 WireView = Annotated[View, msgspec.Meta(ge=0, le=_MAX_COUNT)]
 Index = Annotated[int, msgspec.Meta(ge=0, lt=MAX_VALIDATORS)]
@@ -211,7 +210,7 @@ class Transaction:
     sender: PeerId | None = None
 
 
-def _decode_union(data: bytes, type_: type[_T], name: str) -> _T:
+def _decode_union[T](data: bytes, type_: type[T], name: str) -> T:
     try:
         return decode(data, type_, limit=MAX_CONTROL_BYTES)
     except DecodeError:

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from torchbft.primitives.errors import DecodeError, HaltError, StorageError
 from torchbft.primitives.ids import Height, PeerId, View
 from torchbft.primitives.keys import KeyRing
 from torchbft.protocols.pbft import messages as m
 from torchbft.protocols.pbft.state import HeightState, PbftConfig
-
-_T = TypeVar("_T")
 
 VotesByHeight = dict[Height, list[tuple[m.VoteRecord, bytes]]]
 """The records of each height in log order, each with its encoding."""
@@ -23,7 +20,7 @@ def vote_log_halt(problem: str, *, code: str) -> HaltError:
     return HaltError(f"the vote log {problem}", where="votes", hint=hint, code=code)
 
 
-def read_record(decode: Callable[[bytes], _T], data: bytes, log: str, index: int) -> _T:
+def read_record[T](decode: Callable[[bytes], T], data: bytes, log: str, index: int) -> T:
     """Decode one record of a local log, raising StorageError if it is malformed."""
     try:
         return decode(data)

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
-from importlib import import_module
-from typing import Any, Protocol, cast
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -58,8 +57,6 @@ class _Followed(Tensor):
 
 def follow(logits: Tensor, follower: Follower) -> None:
     """Report what is computed from these logits, for as long as the follower wants that."""
-    if torch.__version__ < "2.8":  # its compiler takes only the subclasses that are listed
-        cast(Any, import_module("torch._dynamo.config")).traceable_tensor_subclasses.add(_Followed)
     _mark(logits, {follower: frozenset([get_gradient_edge(logits)])})
 
 

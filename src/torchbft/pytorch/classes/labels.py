@@ -211,7 +211,7 @@ def _as_numbers(values: Any) -> Tensor:
         array = np.asarray(values)
         if array.dtype.kind not in "US":  # NumPy would parse "3"
             return torch.from_numpy(array.astype(np.float64))
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         pass
     raise invalid_labels(f"a label must be numeric, got {values!r:.60}")
 

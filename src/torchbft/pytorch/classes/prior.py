@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -24,8 +24,6 @@ from torchbft.pytorch.classes.counts import ClassCounts
 from torchbft.pytorch.classes.hook import LogitShift, disabling, shifts_of
 from torchbft.pytorch.classes.labels import Activation, LabelReader
 from torchbft.pytorch.classes.output_layer import find_output_layer, width_of
-
-_Sample = TypeVar("_Sample")
 
 
 class ClassPrior:
@@ -105,7 +103,7 @@ class ClassPrior:
         if model is not self.layer:
             self._handles.append(model.register_forward_hook(checks.after_model))
 
-    def balance(self, dataset: Dataset[_Sample]) -> Subset[_Sample]:
+    def balance[Sample](self, dataset: Dataset[Sample]) -> Subset[Sample]:
         """Return the dataset with the samples of rare classes repeated. Train and judge on that.
 
         A class that is k times rarer than the commonest is repeated √k times, or less often if the

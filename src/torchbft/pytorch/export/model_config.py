@@ -126,7 +126,7 @@ def file_settings(config: ModelConfig) -> dict[str, dict[str, Any]]:
     for name, text in sorted(config.files.items()):
         try:
             settings = decode_python_json(text).items()
-        except (ValueError, AttributeError, msgspec.DecodeError):
+        except ValueError, AttributeError, msgspec.DecodeError:
             raise DecodeError(f"its {name} is not a JSON object") from None
         found[name] = dict(settings)
     return found

@@ -168,7 +168,7 @@ def _saved_embeddings(base: Any, source: str | None) -> Iterator[Tensor]:
     """Yield the embeddings that peft stores with an adapter: resized ones, and its targets."""
     try:
         layers = base.get_input_embeddings(), base.get_output_embeddings()
-    except (AttributeError, NotImplementedError):
+    except AttributeError, NotImplementedError:
         return
     is_resized = _is_resized(base, source)
     for layer in layers:
@@ -188,7 +188,7 @@ def _is_resized(base: Any, source: str | None) -> bool:
         original = type(base.config).from_pretrained(
             source, local_files_only=True, trust_remote_code=False
         )
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return True  # storing them is never wrong
     return bool(original.get_text_config().vocab_size != size)
 

@@ -83,5 +83,5 @@ def source_of(function: object) -> str:
     """Return a function's source without its comments and layout, or nothing if it has none."""
     try:
         return ast.unparse(ast.parse(textwrap.dedent(inspect.getsource(function))))  # type: ignore[arg-type]
-    except (OSError, TypeError, SyntaxError):
+    except OSError, TypeError, SyntaxError:
         return ""

@@ -36,7 +36,7 @@ class SavedObjects:
             slot.__set__(owner, value)
         for container, contents in self._containers:
             now = _contents(container)
-            if len(now) != len(contents) or not all(map(is_, now, contents)):
+            if len(now) != len(contents) or not all(map(is_, now, contents, strict=True)):
                 _refill(container, contents)
         for variable, contents in self._variables:
             known = {*map(id, contents)}

@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -50,7 +50,6 @@ PROGRESS_SECONDS = 60.0
 """A job reports its progress each time its own steps have taken this much longer."""
 
 _log = logging.getLogger(__name__)
-_T = TypeVar("_T")
 
 
 class _JobKind(NamedTuple):
@@ -243,13 +242,13 @@ class JobRunner:
         self.reply(job.kind, b"", failure)
 
 
-def run_to_end(steps: Generator[None, None, _T]) -> _T:
+def run_to_end[T](steps: Generator[None, None, T]) -> T:
     """Take all of a job's steps at once, and return its result."""
     try:
         while True:
             next(steps)
     except StopIteration as finished:
-        result: _T = finished.value
+        result: T = finished.value
         return result
 
 

@@ -151,7 +151,8 @@ class RankClient(NodeClient):
         fields = {k: tuple(v) if isinstance(v, list) else v for k, v in fields.items()}
         if fields.get("ahead"):
             fields["ahead"] = RoundPlan(**fields["ahead"])
-        return _REPLY_TYPES[kind](**fields | {"state": state})
+        fields["state"] = state
+        return _REPLY_TYPES[kind](**fields)
 
     def _share_state(self, state: AgreedState | None, *, is_current: bool) -> AgreedState:
         """Return each rank's form of rank 0's state. What the current state has is not sent."""
@@ -202,7 +203,7 @@ class RankClient(NodeClient):
             found = [(find_mapped(x.data_ptr()) if x.nbytes else (None, 0), x) for x in vectors()]
             if not all(place for place, _ in found):
                 return None
-            return [(*place, x.nbytes, str(x.dtype)) for place, x in found if place]
+            return [(place[0], place[1], x.nbytes, str(x.dtype)) for place, x in found if place]
 
         places = self.ranks.broadcast(self.ranks.lead(describe))
         if places is None or self.ranks.is_first:

@@ -19,6 +19,7 @@ import weakref
 from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass
 from types import CodeType, FrameType
+from typing import NoReturn
 
 import torch
 from torch import Tensor
@@ -199,7 +200,7 @@ class PrefetchGuard(TrainingObserver):
             self._verdict = "certain" if used & kept or wrapped else "possible"
 
 
-class GuardedBatches(Generator[Batch, None, None]):
+class GuardedBatches(Generator[Batch]):
     """The iterator that ``Swarm.batches`` returns. Dropping it closes ``batches``.
 
     A script that keeps it in a variable does not drop it at ``break``. So each ``for`` statement
@@ -208,7 +209,7 @@ class GuardedBatches(Generator[Batch, None, None]):
 
     def __init__(
         self,
-        batches: Generator[Batch, None, None],
+        batches: Generator[Batch],
         guard: PrefetchGuard,
         suspend: Callable[[], None],
     ) -> None:
@@ -227,6 +228,10 @@ class GuardedBatches(Generator[Batch, None, None]):
         batch = next(self._batches)
         self._guard.handed(batch)
         return batch
+
+    def __reduce__(self) -> NoReturn:
+        """A worker that is not forked gets its dataset by pickling."""
+        raise prefetch_error("a DataLoader worker process")
 
     def __length_hint__(self) -> int:
         self._guard.collecting = True

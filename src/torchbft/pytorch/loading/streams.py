@@ -121,7 +121,7 @@ class SampleShare(IterableDataset[Any]):
         return share_of(self._samples, index, count)
 
 
-def fail_when_exhausted(batches: Iterable[Batch]) -> Generator[Batch, None, None]:
+def fail_when_exhausted(batches: Iterable[Batch]) -> Generator[Batch]:
     """Yield from a stream that should be endless, and raise ConfigError if it ends."""
     yield from batches
     raise ConfigError(

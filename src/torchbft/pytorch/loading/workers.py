@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import random
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ import torch
 from torch.utils.data import DataLoader, get_worker_info
 from torch.utils.data._utils.worker import _generate_state
 
+from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.data import Batch
 from torchbft.pytorch.loading.seeded import SeededDataset, seeded_indices
 from torchbft.pytorch.randomness import OwnGenerator, reseed
@@ -78,6 +80,17 @@ class RoundLoader:
                 **arguments,
             )
         return iter(self._loader)
+
+
+def reject_importing_worker() -> None:
+    """Raise MisuseError in a new worker process that runs the script again by importing it."""
+    if getattr(multiprocessing.current_process(), "_inheriting", False):
+        raise MisuseError(
+            "a worker process has imported the script, which then tried to join the run again",
+            where="join",
+            hint='put torchbft.join and the loop under if __name__ == "__main__":',
+            code="unguarded-script",
+        )
 
 
 class _ReseedingDataset(SeededDataset):

@@ -6,7 +6,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
@@ -25,7 +25,7 @@ class ScalarWriter(Protocol):
         """Record one value."""
 
 
-Metrics: TypeAlias = ScalarWriter | Callable[[dict[str, float]], object] | str | os.PathLike[str]
+type Metrics = ScalarWriter | Callable[[dict[str, float]], object] | str | os.PathLike[str]
 """A ``SummaryWriter``, a TensorBoard log directory, or a callable that takes a dict per round."""
 
 

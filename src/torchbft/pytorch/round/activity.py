@@ -33,10 +33,6 @@ class TrainingObserver:
         """An optimizer is about to step. With a closure, its forward pass is still to come."""
 
 
-def _ignore_trace() -> bool:
-    return True
-
-
 class _Hook:
     """A hook that is inert in copies of the model and for a judge, and in no compiled graph."""
 
@@ -46,11 +42,12 @@ class _Hook:
         on_trace: Callable[[], bool] | None = None,
     ) -> None:
         self._function = function
-        self._on_trace = on_trace or _ignore_trace  # torch 2.7 cannot trace a comparison with None
+        self._on_trace = on_trace
 
     def __call__(self, *arguments: Any) -> None:
         if torch.compiler.is_compiling():
-            self._on_trace()
+            if self._on_trace is not None:
+                self._on_trace()
         elif self._function is not None and not is_judging():
             self._function(*arguments)
 

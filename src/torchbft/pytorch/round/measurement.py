@@ -67,7 +67,7 @@ def numbers_in(metrics: Mapping[Any, Any]) -> dict[str, float]:
 def _as_number(value: Any) -> float | None:
     try:
         return None if isinstance(value, str | bytes) else float(value)
-    except (TypeError, ValueError, RuntimeError, OverflowError):
+    except TypeError, ValueError, RuntimeError, OverflowError:
         return None
 
 

@@ -96,7 +96,8 @@ class PseudoGradient:
         """Return a box's agreed values, its weights, and the residual and factor of its shift."""
         tensor = self._live[name]
         agreed = agreed_box(self._origin.state, name, Box.of(tensor))
-        return agreed, local_values(tensor), *self._origin.shifts.get(name, (None, 0.0))
+        residual, factor = self._origin.shifts.get(name, (None, 0.0))
+        return agreed, local_values(tensor), residual, factor
 
 
 def is_plain_on_cpu(values: Tensor) -> bool:

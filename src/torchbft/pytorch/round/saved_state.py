@@ -18,7 +18,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 import torch
@@ -36,8 +36,6 @@ from torchbft.tensors.dtensors import local_values
 from torchbft.tensors.exact import spans
 from torchbft.tensors.files.tensor_file import TensorEntry, evict_tensor
 
-_H = TypeVar("_H", bound=FileHeader)
-_K = TypeVar("_K", bound=FileHeader)
 _DRAFT = ".tmp"
 
 
@@ -62,7 +60,7 @@ class SavedBox(NamedTuple):
 
 
 @dataclass(frozen=True)
-class SavedState(Generic[_H]):
+class SavedState[H: FileHeader]:
     """What was saved under one name. Its methods are collective unless they say otherwise.
 
     Attributes:
@@ -70,7 +68,7 @@ class SavedState(Generic[_H]):
         boxes: Each tensor's values, on rank 0 or, if ``is_shared``, on every rank.
     """
 
-    header: _H
+    header: H
     forms: Mapping[str, TensorForm]
     boxes: Mapping[str, Sequence[SavedBox]]
     ranks: Ranks
@@ -196,7 +194,7 @@ class SavedFiles:
             write_tensors(_rank_file(draft, ranks.rank), self._kind, fields, entries)
         on_first(lambda: _move(draft, path), lambda: sync_directory(path.parent))
 
-    def read(self, name: str, header_type: type[_H]) -> SavedState[_H] | None:
+    def read[H: FileHeader](self, name: str, header_type: type[H]) -> SavedState[H] | None:
         """Return what was saved, or None if it is missing or of another run.
 
         Raises:
@@ -223,13 +221,15 @@ class SavedFiles:
         }
         return SavedState(decode_json(fields, header_type), known, boxes, ranks, bool(shared))
 
-    def _open(
-        self, path: Path, header_type: type[_H]
+    def _open[H: FileHeader](
+        self, path: Path, header_type: type[H]
     ) -> tuple[str, dict[str, list[SavedBox]]] | None:
         """Return the owner's header as JSON, and the boxes. The readers share the checksums."""
         readers = self._ranks.size if self.shared_folder else 1
 
-        def decode(file: Path, kind: type[_K], index: int) -> tuple[_K, dict[str, Tensor]] | None:
+        def decode[K: FileHeader](
+            file: Path, kind: type[K], index: int
+        ) -> tuple[K, dict[str, Tensor]] | None:
             is_mine = index % readers == self._ranks.rank
             return decode_tensors(
                 map_file(file), self._kind, kind, self._run_id, is_checked=is_mine

@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 import torch
@@ -45,9 +45,6 @@ class TensorForm(NamedTuple):
         return TensorForm(tensor.dtype, tuple(tensor.shape))
 
 
-_H = TypeVar("_H", bound=FileHeader)
-
-
 def write_tensors(
     path: Path, kind: str, fields: FileHeader, entries: Mapping[str, TensorEntry]
 ) -> None:
@@ -78,9 +75,9 @@ def _open_private(name: str, flags: int) -> int:
     return os.open(name, flags, 0o600)
 
 
-def decode_tensors(
-    data: memoryview, kind: str, header_type: type[_H], run_id: bytes, *, is_checked: bool = True
-) -> tuple[_H, dict[str, Tensor]] | None:
+def decode_tensors[H: FileHeader](
+    data: memoryview, kind: str, header_type: type[H], run_id: bytes, *, is_checked: bool = True
+) -> tuple[H, dict[str, Tensor]] | None:
     """Return a file's header and views of its tensors, or None if it belongs to another run.
 
     Without ``is_checked``, the checksum is left to another rank.

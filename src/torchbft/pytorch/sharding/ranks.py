@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import Any, Literal, TypeVar, cast
+from typing import Any, Literal, cast
 
 import msgspec
 import torch
@@ -36,7 +36,6 @@ NOTICE_SECONDS = 10.0
 Request = tuple[int, int, int, int]
 """What rank 0 asks of another rank. The first number is above 0."""
 _DONE, _HEARTBEAT = (0, 0, 0, 0), (-1, 0, 0, 0)
-_T = TypeVar("_T")
 
 _log = logging.getLogger(__name__)
 
@@ -102,15 +101,15 @@ class Ranks:
             self._group.broadcast(torch.frombuffer(buffer, dtype=torch.uint8), 0).wait()
         return memoryview(buffer)
 
-    def broadcast(self, value: _T) -> _T:
+    def broadcast[T](self, value: T) -> T:
         """Return rank 0's value on every rank. It must survive MessagePack, which makes lists."""
         if self.size == 1:
             return value
         data = self.broadcast_bytes(msgspec.msgpack.encode(value) if self.is_first else b"")
-        received: _T = msgspec.msgpack.decode(data)
+        received: T = msgspec.msgpack.decode(data)
         return received
 
-    def broadcast_result(self, action: Callable[[], _T]) -> _T:
+    def broadcast_result[T](self, action: Callable[[], T]) -> T:
         """Run a brief ``action`` on rank 0, and return or raise its outcome on every rank."""
         try:
             result = action() if self.is_first else None
@@ -120,7 +119,7 @@ class Ranks:
         result, described = self.broadcast((result, None))
         if described:
             raise _rebuild(described)
-        return cast(_T, result)
+        return cast(T, result)
 
     def gather(self, value: Any) -> list[Any]:
         """Return every rank's value on every rank, as ``broadcast`` does."""
@@ -160,12 +159,12 @@ class Ranks:
         for described in filter(None, self.gather(None)):
             raise _rebuild(described)
 
-    def lead(
+    def lead[T](
         self,
-        action: Callable[[], _T],
+        action: Callable[[], T],
         serve: Callable[[Request], None] = lambda request: None,
         on_loss: Callable[[], None] = lambda: None,
-    ) -> _T | None:
+    ) -> T | None:
         """Run ``action`` on rank 0 for as long as it takes, while the others serve its requests.
 
         Args:

@@ -13,7 +13,6 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -28,7 +27,6 @@ from torchbft.tensors.files.tensor_file import TensorEntry, evict_tensor
 MESSAGE_VALUES = 1 << 18
 """Values that are sent, or copied from a device, at a time."""
 _READ, _WRITE, _ENCODE = 1, 2, 3
-_T = TypeVar("_T")
 
 
 def _unsupported(*_: object) -> Tensor:
@@ -187,9 +185,9 @@ class FlatVector:
             index, at = index + 1, stop
 
 
-def assemble(
-    ranks: Ranks, shards: Mapping[str, Shard], action: Callable[[dict[str, WholeTensor]], _T]
-) -> _T | None:
+def assemble[T](
+    ranks: Ranks, shards: Mapping[str, Shard], action: Callable[[dict[str, WholeTensor]], T]
+) -> T | None:
     """Call ``action`` on rank 0 with the whole tensors. Collective; see ``Ranks.lead``."""
     ordered = [*shards.values()]
 
@@ -203,7 +201,7 @@ def assemble(
         else:
             shard.write(span, ranks.receive(stop - start, shard.dtype, 0))
 
-    def run() -> _T:
+    def run() -> T:
         numbered = enumerate(shards.items())
         return action({name: WholeTensor(ranks, i, shard) for i, (name, shard) in numbered})
 

@@ -106,7 +106,9 @@ def is_faithful(copied: nn.Module, model: nn.Module, use: Callable[[], object]) 
         with restoring(model):
             load_tensors(model, changing_tensors(copied))
             expected = _outputs(module, args, kwargs)
-        verdicts.append(len(found) == len(expected) and all(map(_is_close, found, expected)))
+        verdicts.append(
+            len(found) == len(expected) and all(map(_is_close, found, expected, strict=True))
+        )
 
     with hooks, restoring(model), torch.compiler.set_stance("force_eager"):
         for module in twins:

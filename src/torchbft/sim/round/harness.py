@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.primitives import formats
@@ -253,9 +253,6 @@ class FeaturePart:
 SIMULATOR_PARTS: Layer[type[FeaturePart]] = Layer("simulator")
 
 
-_Part = TypeVar("_Part", bound=FeaturePart)
-
-
 class RoundHarness(ClusterObserver):
     """A simulated cluster of complete peers.
 
@@ -366,7 +363,7 @@ class RoundHarness(ClusterObserver):
             part.harness = self
         self.trace_root = next((x.trace_root for x in self.parts if x.trace_root), TRACE_ROOT)
 
-    def part(self, kind: type[_Part]) -> _Part:
+    def part[Part: FeaturePart](self, kind: type[Part]) -> Part:
         """Return the part of one of the run's features."""
         return next(part for part in self.parts if isinstance(part, kind))
 

@@ -188,7 +188,7 @@ def get(name: str | Rule, **more: Any) -> Rule:
             f" and one of {', '.join(_RULES)} with '+', the rule last",
         )
     given = [part["given"] if part else None for part in parts]
-    stages = [*map(_build, names[:-1], given)]
+    stages = [*map(_build, names[:-1], given, strict=False)]
     last = _build(names[-1], given[-1], **more)
     return Compose(*stages, last) if stages or not isinstance(last, Rule) else last
 

@@ -386,7 +386,8 @@ def distances_to(gram_PP: Float64s, weights_P: Float64s) -> Float64s:
     """Return the distance of each point to Σ w_p·x_p, for weights of sum 1."""
     product_P = sum_in_order(gram_PP * weights_P)
     square = sum_in_order(product_P * weights_P)
-    return sqrt(np.maximum(gram_PP.diagonal() - 2.0 * product_P + square, 0.0))
+    distances_P: Float64s = sqrt(np.maximum(gram_PP.diagonal() - 2.0 * product_P + square, 0.0))
+    return distances_P
 
 
 class CentredClipping(SpanRule):

@@ -149,7 +149,7 @@ def has_float64(device: torch.device) -> bool:
     if device.type != "cpu":
         try:
             torch.ones(1, dtype=torch.float64, device=device).add_(1)
-        except (TypeError, RuntimeError):
+        except TypeError, RuntimeError:
             return False
     return True
 

@@ -94,7 +94,7 @@ class LowBitCodec(BaseCodec):
             key, _, text = pair.partition("=")
             try:
                 given[key] = types.pop(key)(text) + 0  # turns −0.0 into 0.0
-            except (KeyError, ValueError):
+            except KeyError, ValueError:
                 raise PreconditionError(
                     f"invalid or repeated parameter {pair[:40]!r} of the codec {cls.kind}",
                     code="invalid-codec-parameter",

@@ -186,7 +186,7 @@ class SparseLoCoReader(LowBitReader):
                 f"a chunk has more than its share of k={codec.k} indices",
                 code="payload-not-canonical",
             )
-        dense = map(np.arange, (ends - sizes)[is_dense], ends[is_dense])
+        dense = map(np.arange, (ends - sizes)[is_dense], ends[is_dense], strict=True)
         self._positions_M = np.sort(np.concatenate([selected_K, *dense]), kind="stable")
         return [*map(int, np.where(is_dense, sizes, counts))]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import numpy as np
 import torch
@@ -25,8 +25,6 @@ READ_VALUES = 1 << 21
 """Limit on the values read at a time (8 MiB of float32). It applies if there are many rows."""
 _SPANS_PER_JOB = 8
 """Jobs are this much longer than usual, because computing directly takes so little time."""
-
-_R = TypeVar("_R")
 
 
 def working_dtype(dtype: torch.dtype) -> torch.dtype:
@@ -133,9 +131,9 @@ class RoundRows(ABC):
         return None
 
 
-def map_spans(
-    function: Callable[[slice], _R], rows_ND: RowSource, spans: Iterable[slice]
-) -> Iterator[_R]:
+def map_spans[R](
+    function: Callable[[slice], R], rows_ND: RowSource, spans: Iterable[slice]
+) -> Iterator[R]:
     """Call a function with each wide span of the rows, on threads if they are ``RoundRows``."""
     if not isinstance(rows_ND, RoundRows):
         return map(function, spans)

@@ -97,8 +97,8 @@ class Mixer:
 
 
 def _weighted(weights_N: list[float], block_NB: Array) -> Float64s:
-    total_B: Float64s
-    total_B, term_B = workspace("sums", 2, block_NB.shape[1])
+    sums: list[Float64s] = [*workspace("sums", 2, block_NB.shape[1])]
+    total_B, term_B = sums
     total_B.fill(0.0)
     scaled_B = torch.from_numpy(term_B)
     for weight, row_B in zip(weights_N, block_NB, strict=True):

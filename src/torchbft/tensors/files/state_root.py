@@ -28,7 +28,7 @@ if sys.byteorder != "little":
 def tensor_view(tensor: Tensor) -> memoryview:
     """Return the little-endian bytes of a CPU tensor, without copying if it is contiguous."""
     raw = tensor.detach().contiguous().reshape(-1).view(torch.uint8)
-    return memoryview(raw.numpy()).cast("B")  # type: ignore[arg-type]
+    return memoryview(raw.numpy()).cast("B")
 
 
 def tensor_root(name: str, tensor: Tensor) -> bytes:

@@ -339,8 +339,8 @@ class Kernels:
             self._fast(self.level, rows.at(start), size, n, stop - start, border, buffer, total)
             return np.ndarray((size, size), buffer=total)
 
-        first_TT: Float64s
-        first_TT, *more = _in_threads(d, _MIN_THREAD_COLUMNS, run_share)
+        parts: list[Float64s] = _in_threads(d, _MIN_THREAD_COLUMNS, run_share)
+        first_TT, *more = parts
         for part_TT in more:
             first_TT += part_TT
         return first_TT
@@ -530,7 +530,7 @@ def load(path: Path) -> tuple[Kernels, ...]:
         if library.tb_version() != VERSION:
             return ()
         return tuple(Kernels(library, level) for level in range(library.tb_level() + 1))
-    except (OSError, AttributeError):  # built for another machine, or not this library
+    except OSError, AttributeError:  # built for another machine, or not this library
         return ()
 
 

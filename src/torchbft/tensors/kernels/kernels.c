@@ -52,7 +52,7 @@
 enum { FIRST, SECOND, BEFORE, ITSELF, PARTNERS };
 
 /* The longest part of the zero vector that is read at a time. */
-static const float ZEROS[BLOCK_COLUMNS] __attribute__((aligned(64)));
+alignas(64) static const float ZEROS[BLOCK_COLUMNS];
 
 #define AT_MOST(value, most) ((value) < (most) ? (value) : (most))
 #define UNROLLED _Pragma("GCC unroll 16")
@@ -72,7 +72,7 @@ enum { LOW = 1, HIGH = 2, BOTH = 3 };
 
 /* Select a where the integer mask is set, and b elsewhere. */
 #define CHOSEN(mask, a, b)                                                                         \
-    ((__typeof__(a))((((mask) & (__typeof__((a) < (b)))(a))) | (~(mask) & (__typeof__((a) < (b)))(b))))
+    ((typeof(a))((((mask) & (typeof((a) < (b)))(a))) | (~(mask) & (typeof((a) < (b)))(b))))
 
 static inline char *aligned(void *memory) {
     return (char *)(((uintptr_t)memory + 63) & ~(uintptr_t)63);

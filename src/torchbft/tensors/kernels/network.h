@@ -27,6 +27,13 @@
     X(0) X(1) X(2) X(3) X(4) X(5) X(6) X(7) X(8) X(9) X(10) X(11) X(12) X(13) X(14) X(15) X(16)    \
     X(17) X(18) X(19) X(20) X(21) X(22) X(23) X(24) X(25) X(26) X(27) X(28) X(29) X(30) X(31)
 
+/* GCC tries to simplify each comparison through all earlier ones, which takes it minutes. */
+#if defined(__clang__)
+#define OPAQUE(value) (value)
+#else
+#define OPAQUE __builtin_assoc_barrier
+#endif
+
 #define LOAD(row)                                                                                  \
     if (row < n) {                                                                                 \
         x[row] = *(const VU *)(from[row] + at);                                                    \
@@ -34,8 +41,8 @@
     }
 #define EXCHANGE(low, high)                                                                        \
     if (high < n) {                                                                                \
-        least = MINIMUM(x[low], x[high]);                                                          \
-        x[high] = MAXIMUM(x[low], x[high]);                                                        \
+        least = OPAQUE(MINIMUM(x[low], x[high]));                                                  \
+        x[high] = OPAQUE(MAXIMUM(x[low], x[high]));                                                \
         x[low] = least;                                                                            \
     }
 #define STORE(row)                                                                                 \

@@ -210,7 +210,7 @@ static inline int32_t has_only_signs(const Payloads *payloads, int64_t row, cons
 #define BYTES_64(b, s, c) BYTES_32(b, s, c), BYTES_32(b + 32, s, c)
 #define BYTES_128(b, s, c) BYTES_64(b, s, c), BYTES_64(b + 64, s, c)
 #define BY_BYTE(set, clear) {BYTES_128(0, set, clear), BYTES_128(128, set, clear)}
-static const double WIDE_SIGNS[256][8] __attribute__((aligned(64))) = BY_BYTE(-1.0, 1.0);
+alignas(64) static const double WIDE_SIGNS[256][8] = BY_BYTE(-1.0, 1.0);
 typedef float Eight __attribute__((vector_size(32), aligned(4), may_alias));
 static const Eight SIGNS[256] = BY_BYTE(-1.0f, 1.0f);
 static const Eight MAGNITUDES[256] = BY_BYTE(3.0f, 1.0f);

@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -44,8 +43,6 @@ from torchbft.tensors.step.short_updates import aggregate_by_steps
 from torchbft.tensors.step.tensor_bounds import BoundedTensors
 from torchbft.tensors.update import Update
 from torchbft.tensors.workspace import pooled_empty
-
-_Reader = TypeVar("_Reader", bound=PayloadReader)
 
 
 class RoundUpdates:
@@ -244,7 +241,7 @@ class RoundUpdates:
                 rare_signals.write_clipped_mean(rows_NP, rare_E, limits_N, gradient_P)
         return AggregationInfo(info.weights_N, info.refused_by_norm, norms_N), kept
 
-    def _readers(self, kind: type[_Reader]) -> list[_Reader]:
+    def _readers[Reader: PayloadReader](self, kind: type[Reader]) -> list[Reader]:
         """Return the updates if they are readers of this kind, or else an empty list."""
         readers = [update for update, _ in self.rows if isinstance(update, kind)]
         if 0 < len(readers) < len(self.rows):

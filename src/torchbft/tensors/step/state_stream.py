@@ -277,7 +277,8 @@ class _FileOutput:
             yield memoryview(data)
 
     def _offset(self, vector: str, spec: TensorSpec, position: int) -> int:
-        position += self.layout.slices[spec.name].start
+        first: int = self.layout.slices[spec.name].start
+        position += first
         return self.offsets[vector] + position * self.vectors[vector].dtype.itemsize
 
 

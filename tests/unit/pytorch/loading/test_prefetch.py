@@ -84,7 +84,15 @@ def accelerated(batches: Iterator[Any]) -> Iterable[Any]:
 
 
 def in_worker(batches: Iterator[Any]) -> Iterable[Any]:
-    return DataLoader(Stream(batches), batch_size=None, num_workers=1)
+    return DataLoader(
+        Stream(batches), batch_size=None, num_workers=1, multiprocessing_context="forkserver"
+    )
+
+
+def in_fork(batches: Iterator[Any]) -> Iterable[Any]:
+    return DataLoader(
+        Stream(batches), batch_size=None, num_workers=1, multiprocessing_context="fork"
+    )
 
 
 def passed_through(batches: Iterator[Any]) -> Iterator[Any]:
@@ -95,7 +103,14 @@ def passed_through(batches: Iterator[Any]) -> Iterator[Any]:
 
 @pytest.mark.parametrize(
     "wrap",
-    [buffered, copied_ahead, pytest.param(accelerated, marks=pytest.mark.slow), in_worker, list],
+    [
+        buffered,
+        copied_ahead,
+        pytest.param(accelerated, marks=pytest.mark.slow),
+        in_worker,
+        in_fork,
+        list,
+    ],
 )
 @pytest.mark.parametrize(("accumulate", "scale"), [(1, None), (2, 0.5)])
 def test_prefetching_is_rejected_before_the_first_exchange(
@@ -103,7 +118,7 @@ def test_prefetching_is_rejected_before_the_first_exchange(
 ) -> None:
     trainer = Trainer(model, points, accumulate=accumulate)
     # A DataLoader rebuilds a worker's exception from its text, which loses the code.
-    code = MisuseError.code if wrap is in_worker else "prefetched-batches"
+    code = MisuseError.code if wrap is in_fork else "prefetched-batches"
     with raises(MisuseError, code) as caught, trainer.swarm:
         trainer.train(wrap(trainer.batches), scale)
     assert "swarm.step()" in f"{caught.value} {caught.value.hint}"

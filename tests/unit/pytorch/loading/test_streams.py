@@ -105,12 +105,13 @@ def test_a_loader_with_another_batch_size_warns(caplog: pytest.LogCaptureFixture
     assert "batch_size is 5" in caplog.text
 
 
+def in_worker(samples: list[int]) -> torch.Tensor:
+    assert get_worker_info() is not None
+    return torch.tensor(samples)
+
+
 @pytest.mark.parametrize("private", [False, True])
 def test_workers_read_the_same_batches_in_other_processes(private: bool) -> None:
-    def in_worker(samples: list[int]) -> torch.Tensor:
-        assert get_worker_info() is not None
-        return torch.tensor(samples)
-
     expected = read(joined(private=private), range(10))
     assert read(joined(private=private), range(10), num_workers=2, collate_fn=in_worker) == expected
 

@@ -360,8 +360,7 @@ def test_a_member_restarts_with_other_world_sizes(tmp_path, monkeypatch, remote)
     """With ``remote``, the second job cannot read the files that the first one's ranks wrote."""
     run = run_of(private=True, local=["block.0.bias"])
     expected, state = scripted(run, "plain", SoloNode(run))[1], None
-    four_ranks = "2d" if torch.__version__ >= "2.8" else "hsdp"  # 2.7 has no uneven FSDP with TP
-    for until, kind in enumerate(("fsdp3", four_ranks, "plain", "ddp"), 1):
+    for until, kind in enumerate(("fsdp3", "2d", "plain", "ddp"), 1):
 
         def session(_, until=until, kind=kind, state=state):
             if until == 2:

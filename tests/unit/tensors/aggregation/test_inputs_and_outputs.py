@@ -319,7 +319,7 @@ def test_lazy_tensors_count_by_their_values(name: str, lazy: Callable[..., torch
         return [rule(rows, f, state=state) for rows in (of_ND, of_ND[1:], [*of_ND], x_ND.half())]
 
     plain_ND = torch.empty_like(x_ND).copy_(lazy(x_ND))
-    assert all(map(torch.equal, results(lazy(x_ND)), results(plain_ND)))
+    assert all(map(torch.equal, results(lazy(x_ND)), results(plain_ND), strict=True))
     assert robust.check_updates([lazy(x_ND[0])], x_ND.shape[1]) == [None]
     outcome = robust.aggregate(MEDIAN, [{"w": x_D} for x_D in lazy(x_ND)], 1, non_finite="absent")
     assert torch.equal(outcome.parameters["w"], MEDIAN(plain_ND, 1))

@@ -341,7 +341,13 @@ def test_eigenpairs_match_the_reference(compiled: Kernels, n: int) -> None:
     rows_SND = np.random.default_rng(n).standard_normal((5, n, 9)) * scales_S11
     products_SNN = rows_SND @ rows_SND.transpose(0, 2, 1)
     for added_SNN in (products_SNN.transpose(0, 2, 1), np.tril(products_SNN)):  # symmetric, and not
-        assert all(map(same, *by_both(compiled, spectrum.top_eigenpairs, products_SNN + added_SNN)))
+        assert all(
+            map(
+                same,
+                *by_both(compiled, spectrum.top_eigenpairs, products_SNN + added_SNN),
+                strict=True,
+            )
+        )
 
 
 def test_products_of_any_shape_match_the_reference(compiled: Kernels) -> None:

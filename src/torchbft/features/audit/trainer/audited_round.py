@@ -107,7 +107,8 @@ class AuditedRound(LocalRound):
                     code="not-replayable",
                 )
             targets.append(target)
-        super().__init__(model, optimizers, schedulers, run, **options | {"residual_folder": None})
+        options["residual_folder"] = None
+        super().__init__(model, optimizers, schedulers, run, **options)
         for target in targets:
             hook = around_gradients(self._on_gradients)
             self.hooks.before_step(Stage.AUDITED_GRADIENT, target, hook)

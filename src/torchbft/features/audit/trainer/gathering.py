@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -23,8 +23,6 @@ from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.sharding.whole import Shard, WholeTensor, assemble
 from torchbft.tensors.dtensors import is_dtensor, local_values, with_local_values
 from torchbft.tensors.files import tensor_file
-
-_T = TypeVar("_T")
 
 
 class SnapshotCollectives:
@@ -40,9 +38,9 @@ class SnapshotCollectives:
         self._live = live
         self._is_sharded = any(map(is_dtensor, live.values()))
 
-    def decide(self, action: Callable[[], _T]) -> _T:
+    def decide[T](self, action: Callable[[], T]) -> T:
         """Run ``action`` on rank 0, and return its plain result on every rank."""
-        return cast(_T, self.ranks.broadcast(self.ranks.lead(action)))
+        return cast(T, self.ranks.broadcast(self.ranks.lead(action)))
 
     def read(self, action: Callable[[], TensorSnapshot]) -> TensorSnapshot:
         """Return the whole snapshot that ``action`` gives on rank 0."""

@@ -168,7 +168,7 @@ class LoopReplica(BaseReplica):
         self.begin(subject)
         first = [*tensors_in(self._read(0))]
         second = [*tensors_in(self._read(0))]
-        differs = any(map(_differs, first, second))
+        differs = any(map(_differs, first, second, strict=False))
         if self.work.collectives.ranks.any([differs])[0]:
             raise ConfigError(
                 "reading the same samples twice gives different batches, which no audit can replay",

@@ -141,7 +141,7 @@ class LoopWatch:
         def on_event(frame: FrameType, event: str, _: object) -> None:
             if event == "call" and frame.f_code is code:
                 self.disarm()
-                self._note_call(frame.f_locals, is_given)
+                self._note_call(dict(frame.f_locals), is_given)
                 on_entry()
 
         self._armed = on_event

@@ -378,7 +378,7 @@ class AuditDuties:
             return False  # nothing could vouch for the next carry
         try:
             drift = self.replica.drift(_read_checked(payload, claim.payload_root), own)
-        except (StorageError, DecodeError):  # without the payload, the dispute decides
+        except StorageError, DecodeError:  # without the payload, the dispute decides
             return False
         return drift.is_within(max(allowed, self._round_tolerance))
 

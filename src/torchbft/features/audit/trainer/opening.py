@@ -249,7 +249,7 @@ def read_state(
         section, last = read_sections(data)
         transcript = wire.decode(last, Transcript, limit=header_limit(1))
         (committed,) = transcript.states
-    except (DecodeError, ValueError):
+    except DecodeError, ValueError:
         raise DecodeError(
             f"the opening of step {step} is not one state and the transcript",
             code="opening-malformed",

@@ -12,7 +12,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Generator
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import TypeVar
 
 import torch
 
@@ -39,24 +38,23 @@ from torchbft.pytorch.task import Task, TaskStep, build_start_model
 from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.state import AgreedState
 
-_T = TypeVar("_T")
-Steps = Generator[None, None, _T]
+type Steps[T] = Generator[None, None, T]
 
 OPENING_STEP = 0
 """The step that a verdict names if the opening itself is invalid."""
 
 
-def run_to_end(steps: Steps[_T]) -> _T:
+def run_to_end[T](steps: Steps[T]) -> T:
     """Run a replay without interruption, and return its result."""
     while True:
         try:
             next(steps)
         except StopIteration as finished:
-            result: _T = finished.value
+            result: T = finished.value
             return result
 
 
-def with_threads(count: int, steps: Steps[_T]) -> Steps[_T]:
+def with_threads[T](count: int, steps: Steps[T]) -> Steps[T]:
     """Run a replay with a number of threads, and whatever runs between its steps without."""
     while True:
         before = torch.get_num_threads()
@@ -64,7 +62,7 @@ def with_threads(count: int, steps: Steps[_T]) -> Steps[_T]:
         try:
             next(steps)
         except StopIteration as finished:
-            result: _T = finished.value
+            result: T = finished.value
             return result
         finally:
             torch.set_num_threads(before)

@@ -169,7 +169,10 @@ def project(tensors: Iterable[Tensor], key: bytes) -> Array:
         nonlocal position
         data = stream.digest(PROJECTIONS * count, seek=position)
         position += len(data)
-        return np.frombuffer(data, np.int8).reshape(PROJECTIONS, count) + np.float32(0.5)
+        coefficients: Array = np.frombuffer(data, np.int8).reshape(PROJECTIONS, count) + np.float32(
+            0.5
+        )
+        return coefficients
 
     # A value's coefficient is that of its row times that of its column.
     total_PW = np.zeros((PROJECTIONS, _WIDTH))

@@ -156,7 +156,7 @@ def recover(digest: bytes, signature: bytes) -> bytes | None:
         if parsed.s > MAX_S:
             return None
         return bytes(parsed.recover_public_key_from_msg_hash(digest).to_canonical_address())
-    except (BadSignature, ValidationError):
+    except BadSignature, ValidationError:
         return None
 
 

@@ -122,7 +122,7 @@ class StakeService(FeatureService):
 def _read_claim(text: str) -> SeatClaim:
     try:
         claim = wire.decode(bytes.fromhex(text), SeatClaim)
-    except (ValueError, DecodeError):
+    except ValueError, DecodeError:
         raise ConfigError("the application is malformed", code="invalid-application") from None
     if claim.admit is None or claim.admit.host or claim.admit.port or claim.admit.ledger_port:
         # Otherwise anyone could make all members dial an address of its choice.

@@ -20,7 +20,6 @@ from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain
 from random import Random
-from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -58,10 +57,9 @@ class Measurement:
     seed: bytes = field(repr=False)
 
 
-_T = TypeVar("_T")
 Losses = Sequence[Sequence[float]] | str
 """The answer to a ``Measurement``: losses by model and batch, or why there are none."""
-Measuring = Generator[Measurement, Losses, _T]
+type Measuring[T] = Generator[Measurement, Losses, T]
 
 
 class _NotMeasuredError(Exception):

@@ -16,7 +16,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -30,8 +30,7 @@ from torchbft.tensors.exact import Array
 from torchbft.tensors.gumbel import NoisyLogits
 
 Tokens = tuple[int, ...]
-_T = TypeVar("_T")
-Steps = Generator[None, None, _T]
+type Steps[T] = Generator[None, None, T]
 """Work that yields after each forward pass, so that it can run as a side job."""
 
 CACHE_NAMES = ("cache", "past_key_values")
@@ -40,13 +39,13 @@ MAX_LOGIT = 1e9
 """Replaces a processor's infinities, whose difference would be NaN and pass any tolerance."""
 
 
-def complete(steps: Steps[_T]) -> _T:
+def complete[T](steps: Steps[T]) -> T:
     """Take all steps, and return their result."""
     while True:
         try:
             next(steps)
         except StopIteration as finished:
-            result: _T = finished.value
+            result: T = finished.value
             return result
 
 

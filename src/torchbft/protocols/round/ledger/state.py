@@ -14,7 +14,7 @@ from contextlib import suppress
 from enum import StrEnum
 from functools import reduce, wraps
 from operator import attrgetter, or_
-from typing import Annotated, Any, Generic, TypeVar
+from typing import Annotated, Any
 
 from msgspec import Meta
 from msgspec.structs import asdict, replace
@@ -381,15 +381,10 @@ class VersionedGenesis(GenesisConfig, frozen=True):
         return self.run_version
 
 
-_W = TypeVar("_W", bound=Wire)
-_S = TypeVar("_S")
-_E = TypeVar("_E")
-
-
-class FeaturedGenesis(VersionedGenesis, Generic[_S], frozen=True):
+class FeaturedGenesis[S](VersionedGenesis, frozen=True):
     """The genesis of a run with optional features. Other runs keep the encoding without them."""
 
-    features: tuple[_S, ...] = ()
+    features: tuple[S, ...] = ()
 
 
 class SignedRoot(Wire, frozen=True):
@@ -567,33 +562,31 @@ CoreExtension = CountedRounds | StopVoters | SecretHashes | Juries | Guests | De
 """To keep more state, add a tagged struct here or in a feature's rules. States without it keep
 their encoding."""
 
-_R = TypeVar("_R")
-_M = TypeVar("_M", RoundMember, LedgerMember)
 _NAME, _PLACE = attrgetter("name"), attrgetter("kind", "author")
 
 
-class ExtendedState(LedgerState, Generic[_E], frozen=True):
+class ExtendedState[E](LedgerState, frozen=True):
     """The ledger state from version 2 on. Version 1 keeps the encoding without ``extensions``."""
 
     genesis: VersionedGenesis
-    extensions: tuple[_E, ...] = ()
+    extensions: tuple[E, ...] = ()
     """At most one of each type, sorted by tag. One that was never set is left out."""
 
 
-class FeaturedState(ExtendedState[_E], Generic[_S, _E], frozen=True):
+class FeaturedState[S, E](ExtendedState[E], frozen=True):
     """The ledger state of a run with optional features."""
 
-    genesis: FeaturedGenesis[_S]
+    genesis: FeaturedGenesis[S]
 
 
-def feature(source: LedgerState | GenesisConfig, kind: type[_W]) -> _W | None:
+def feature[W: Wire](source: LedgerState | GenesisConfig, kind: type[W]) -> W | None:
     """Return the settings of an optional feature, or None if the run does not enable it."""
     genesis = source.genesis if isinstance(source, LedgerState) else source
     held = genesis.features if isinstance(genesis, FeaturedGenesis) else ()
     return next((one for one in held if isinstance(one, kind)), None)
 
 
-def extension(state: LedgerState, kind: type[_W]) -> _W:
+def extension[W: Wire](state: LedgerState, kind: type[W]) -> W:
     """Return the state's extension of a type, or that type's default."""
     held = state.extensions if isinstance(state, ExtendedState) else ()
     for one in held:
@@ -621,7 +614,7 @@ def find_slot(slots: tuple[Slot, ...], kind: str, author: str) -> Slot | None:
     return slots[at] if at < len(slots) and _PLACE(slots[at]) == (kind, author) else None
 
 
-def find_member(members: tuple[_M, ...], name: str) -> _M | None:
+def find_member[M: (RoundMember, LedgerMember)](members: tuple[M, ...], name: str) -> M | None:
     """Return the member with that name, if any."""
     at = bisect_left(members, name, key=_NAME)
     return members[at] if at < len(members) and members[at].name == name else None
@@ -639,15 +632,15 @@ def with_tx(
     return (*slots[:at], Slot(kind, author, late, (tx,)), *slots[at:])
 
 
-def cache_by_identity(function: Callable[[_W], _R]) -> Callable[[_W], _R]:
+def cache_by_identity[W: Wire, R](function: Callable[[W], R]) -> Callable[[W], R]:
     """Cache a function of an immutable round or state for the most recent few objects.
 
     The cache is keyed by identity because hashing a round costs more than most queries.
     """
-    cache: deque[tuple[_W, _R]] = deque(maxlen=CACHED_STATES)
+    cache: deque[tuple[W, R]] = deque(maxlen=CACHED_STATES)
 
     @wraps(function)
-    def lookup(current: _W) -> _R:
+    def lookup(current: W) -> R:
         for key, value in cache:
             if key is current:
                 return value
@@ -744,7 +737,7 @@ def decode_genesis(data: bytes) -> GenesisConfig:
     return _decode_any(data, _formats()[0], MAX_GENESIS_BYTES)
 
 
-def _decode_any(data: bytes, formats: tuple[type[_R], ...], limit: int) -> _R:
+def _decode_any[R](data: bytes, formats: tuple[type[R], ...], limit: int) -> R:
     for newer in formats[:-1]:
         with suppress(DecodeError):
             return decode(data, newer, limit=limit)

@@ -32,7 +32,7 @@ def signed_pair(evidence: Evidence, public: bytes) -> tuple[ParsedTx, ParsedTx] 
     """Return the evidence's two statements if the accused signed both for the evidence's round."""
     try:
         first, second = (parse(tx) for tx in evidence.statements)
-    except (DecodeError, ValueError):
+    except DecodeError, ValueError:
         return None
     one, two = first.statement, second.statement
     is_pair = (

@@ -42,7 +42,7 @@ def decode_cadences(data: bytes, schedulers: int) -> SavedCadences | None:
             saved = SavedCadences(decode_json(data, list[_Cadence]), [0] * schedulers)
         else:
             saved = decode_json(data, SavedCadences)
-    except (ValueError, msgspec.MsgspecError):
+    except ValueError, msgspec.MsgspecError:
         return None
     return saved if len(saved.cadences) == len(saved.counts) == schedulers else None
 

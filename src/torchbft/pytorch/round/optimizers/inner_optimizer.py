@@ -204,7 +204,7 @@ class InnerState:
         self._save_plateaus()
         self._awaiting_step = True
         if self._late_steps is not None:  # in case the script ends before its next step
-            self._save_position(map(operator.add, self._counts(), self._late_steps))
+            self._save_position(map(operator.add, self._counts(), self._late_steps, strict=True))
 
     def end(self, *, void: bool) -> None:
         """Finish a round in which this member trained, rewinding the schedulers if it was void.
@@ -254,8 +254,8 @@ class InnerState:
         if self._early_steps is None:
             self._early_steps = taken
         else:
-            self._late_steps = [*map(operator.sub, taken, self._early_steps)]
-        self._save_position(map(operator.sub, self._counts(), self._early_steps))
+            self._late_steps = [*map(operator.sub, taken, self._early_steps, strict=True)]
+        self._save_position(map(operator.sub, self._counts(), self._early_steps, strict=True))
 
     def _taken(self) -> list[int]:
         """Return each scheduler's steps since the round began."""
@@ -305,7 +305,7 @@ class InnerState:
         initial = self._initial
         self._initial = []
         taken = self._taken()
-        self.cadences = list(map(_infer_cadence, taken, assumed))
+        self.cadences = list(map(_infer_cadence, taken, assumed, strict=True))
         self._usual_cadences = [*self.cadences]
         if self._late_steps is None and taken == assumed:
             self._late_steps = [0] * len(taken)

@@ -79,7 +79,7 @@ def load_plateaus(path: Path, schedulers: Sequence[LRScheduler]) -> SavedPlateau
         text = path.read_text()
         check_depth(text)  # in place of decode_json, which rejects Infinity
         saved = msgspec.convert(json.loads(text), SavedPlateaus)
-    except (OSError, ValueError, msgspec.MsgspecError):
+    except OSError, ValueError, msgspec.MsgspecError:
         return None
     kinds = [type(scheduler).__name__ for scheduler in schedulers]
     return saved if kinds == [entry.kind for entry in saved.schedulers] else None

@@ -130,6 +130,6 @@ def _is_packable(value: object) -> bool:
     """The rest of a scheduler's state is functions and other settings."""
     try:
         pack(value)
-    except (TypeError, RecursionError):
+    except TypeError, RecursionError:
         return False
     return True

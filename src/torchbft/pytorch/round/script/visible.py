@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any, Self
@@ -34,20 +33,9 @@ def script_namespaces() -> list[Mapping[str, Any]]:
     frames = [*_script_frames()]
     for frame in reversed(frames):
         if frame is frames[0] or is_script(frame.f_globals.get("__name__")):
-            for variables in (frame.f_globals, _local_variables(frame)):
+            for variables in (frame.f_globals, dict(frame.f_locals)):
                 namespaces[id(variables)] = variables
     return [*namespaces.values()]
-
-
-def _local_variables(frame: FrameType) -> dict[str, Any]:
-    """Before Python 3.13 a frame caches these, which would keep a batch's outputs in memory."""
-    cache = frame.f_locals
-    variables = dict(cache)
-    is_function = bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)
-    # The frame, this function and the call refer to it. Any other holder has called ``locals``.
-    if is_function and type(cache) is dict and sys.getrefcount(cache) <= 3:
-        cache.clear()
-    return variables
 
 
 def _script_frames() -> Iterator[FrameType]:

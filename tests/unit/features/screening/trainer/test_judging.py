@@ -246,7 +246,7 @@ def test_a_frameworks_loss_does_not_make_its_package_the_scripts_own():
 @pytest.mark.usefixtures("own_averages")
 def test_a_scripted_module_and_an_average_in_a_plain_dict_train_as_without_judging():
     def run(node):
-        model = nn.Sequential(torch.jit.script(linear()))
+        model = nn.Sequential(torch.jit._script.script(linear()))
         average = copy.deepcopy(model.state_dict())
 
         def loss(model, batch):
