@@ -20,7 +20,7 @@ from torchbft.cometbft.protocol.checks import (
     Genesis,
     expected_after,
     expected_at_start,
-    median_time,
+    median_times,
 )
 from torchbft.cometbft.protocol.hashes import (
     commit_hash,
@@ -124,7 +124,7 @@ class ChainBuilder:
     def _header(self, txs: Sequence[bytes], evidence: Sequence[BlockEvidence]) -> BlockHeader:
         before = self.records[-1] if self.records else None
         last = before.commit if before else None
-        time = median_time(last, before.validators) if last and before else self.genesis.time
+        time = median_times(last, before.validators)[0] if last and before else self.genesis.time
         return BlockHeader(
             BLOCK_VERSION,
             self.genesis.app_version,

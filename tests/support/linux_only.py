@@ -28,6 +28,7 @@ def remove() -> None:
         module = importlib.import_module(name)
         for attribute in filter(re.compile(pattern).fullmatch, dir(module)):
             delattr(module, attribute)
+    os.process_cpu_count = os.cpu_count
     importlib.reload(importlib.import_module("selectors"))  # it chooses a call when imported
 
     def hide(path: object) -> None:

@@ -23,6 +23,7 @@ import os
 import runpy
 import select
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -111,8 +112,8 @@ def _client_command(address):
 @functools.cache
 def _start_server(number, modules, variables):
     """Start a server that lives as long as this process, and return its address."""
-    directory = tempfile.TemporaryDirectory(prefix="warm-")
-    address = os.path.join(directory.name, str(number))
+    directory = tempfile.mkdtemp(prefix="warm-")  # without a finalizer, which a fork would run
+    address = os.path.join(directory, str(number))
     # Offline, because a test's network namespace cannot reach the hub.
     environment = _ENVIRONMENT | {"HF_HUB_OFFLINE": "1"} | dict(variables)
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
@@ -127,8 +128,9 @@ def _start_server(number, modules, variables):
 
     @atexit.register
     def stop():
-        with directory, server:
+        with server:
             server.kill()
+        shutil.rmtree(directory)
 
     return address
 

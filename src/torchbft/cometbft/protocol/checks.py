@@ -26,8 +26,10 @@ validators that the preceding blocks appointed.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 
 from torchbft.cometbft.protocol.hashes import (
     commit_hash,
@@ -242,22 +244,22 @@ def link_error(before: ChainRecord, record: ChainRecord) -> str | None:
             return f"last commit: {error}"
     if new.time <= old.time:
         return "block time is not after that of the previous block"
-    median = median_time(record.last_commit, before.validators)
-    return None if new.time == median else "block time is not the median of the last commit"
+    medians = median_times(record.last_commit, before.validators)
+    return None if new.time in medians else "block time is not the median of the last commit"
 
 
-def median_time(commit: Commit, validators: Validators) -> Timestamp:
-    """Return the time of the next block: the power-weighted median of a commit's vote times.
+def median_times(commit: Commit, validators: Validators) -> tuple[Timestamp, Timestamp]:
+    """Return the valid times of the next block: power-weighted medians of a commit's vote times.
 
-    The commit must already be verified. This follows CometBFT's ``types/time.WeightedMedian``.
+    The commit must already be verified. CometBFT v0.40.1 proposes the first, ``WeightedMedian``.
+    It also accepts the second, which v0.40.0 proposed and which stored logs have.
     """
     votes = sorted(_votes_for_block(commit, validators))
-    left = sum(power for _, power in votes) // 2
-    for time, power in votes:
-        if left <= power:
-            return time
-        left -= power
-    raise MisuseError("the commit has no vote for the block", where="median_time")
+    if not votes:
+        raise MisuseError("the commit has no vote for the block", where="median_times")
+    totals = [*accumulate(power for _, power in votes)]
+    half = totals[-1] // 2
+    return votes[bisect_right(totals, half)][0], votes[bisect_left(totals, half)][0]
 
 
 def application_error(record: ChainRecord, expected: ExpectedHeader) -> str | None:

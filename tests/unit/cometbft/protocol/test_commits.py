@@ -15,7 +15,7 @@ from torchbft.cometbft.protocol.checks import (
     expected_at_start,
     first_block_error,
     link_error,
-    median_time,
+    median_times,
     record_error,
     sort_validators,
 )
@@ -185,7 +185,7 @@ def test_an_unannounced_validator_set_is_rejected(make_chain: MakeChain) -> None
     maker.block()
     outsiders.block()
     outsiders.records[0] = maker.records[0]
-    record = outsiders.block(time=median_time(maker.records[0].commit, maker.validators))
+    record = outsiders.block(time=median_times(maker.records[0].commit, maker.validators)[0])
     assert record_error(record, "a-chain") is None
     wrong = link_error(maker.records[0], record)
     assert "previous block announced" in str(wrong)
@@ -214,23 +214,29 @@ def test_validators_sort_by_power_then_address() -> None:
 
 
 @pytest.mark.parametrize(
-    ("powers", "median"),
-    [((10, 10, 10, 10), 1), ((10, 10, 10), 1), ((1, 1, 1), 0), ((50, 10, 10), 0), ((10,), 0)],
+    ("powers", "medians"),
+    [
+        ((10, 10, 10, 10), (2, 1)),
+        ((10, 10, 10), (1, 1)),
+        ((1, 1, 1), (1, 0)),
+        ((50, 10, 10), (0, 0)),
+        ((10,), (0, 0)),
+    ],
 )
 def test_the_median_time_is_weighted_and_rounded_as_in_cometbft(
-    powers: tuple[int, ...], median: int
+    powers: tuple[int, ...], medians: tuple[int, int]
 ) -> None:
-    """With power 1 each, integer rounding picks the earliest of three."""
+    """With power 1 each, the older rule picks the earliest of three."""
     validators = [CometValidator(bytes([i]) * 32, power) for i, power in enumerate(powers)]
     places = tuple(
         CommitSig(BlockIdFlag.COMMIT, v.address, Timestamp(i, 0), b"")
         for i, v in enumerate(validators)
     )
     commit = Commit(1, 0, BlockId(bytes(32), 1, bytes(32)), places)
-    assert median_time(commit, validators) == Timestamp(median, 0)
+    assert median_times(commit, validators) == tuple(Timestamp(x, 0) for x in medians)
     nobody = tuple(replace(one, flag=BlockIdFlag.NIL) for one in places)
     with pytest.raises(MisuseError):
-        median_time(replace(commit, signatures=nobody), validators)
+        median_times(replace(commit, signatures=nobody), validators)
 
 
 def test_updates_are_announced_after_one_block_and_take_effect_after_two(
