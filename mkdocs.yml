@@ -59,6 +59,7 @@ nav:
       - protocol/round.md
       - protocol/waits.md
       - protocol/outer-step.md
+      - protocol/track-record.md
       - protocol/screening.md
       - protocol/network.md
       - protocol/relays.md
@@ -104,6 +105,7 @@ nav:
       - benchmarks/robustness.md
       - benchmarks/slowdown.md
       - benchmarks/sites.md
+      - benchmarks/faults.md
       - benchmarks/cost.md
       - benchmarks/networks.md
       - benchmarks/audits.md

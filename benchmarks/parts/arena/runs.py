@@ -295,6 +295,7 @@ class Arena:
         doubles = [copy.copy(judge) for judge in self._judges.values()][:REHEARSING_JUDGES]
         for double in doubles:
             double.memory = copy.deepcopy(double.memory)
+            double.fit_watch = copy.copy(double.fit_watch)
         rows = {}
 
         def ask(

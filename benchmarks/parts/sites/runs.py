@@ -39,7 +39,7 @@ Qualities = list[float | None]
 """Each site's held-out quality, or None for the attacker."""
 
 
-class _SiteArena(Arena):
+class SiteArena(Arena):
     """A site with wrong labels sends what it has trained, and defends that as a judge."""
 
     def members(self) -> list[Member]:
@@ -106,7 +106,7 @@ def _torchbft(workload: SiteWorkload, seed: int, attack: str, **tables: Any) -> 
     count = len(workload.datasets)
     setting = Setting("", count, "compact", None, is_private=True)
     is_screened = count == SITES and "f" not in tables
-    arena = _SiteArena(Match(setting, seed, attack, is_screened), workload, **tables)
+    arena = SiteArena(Match(setting, seed, attack, is_screened), workload, **tables)
     for _ in range(workload.rounds):
         arena.play_round(is_measured=False)
     return arena.members()

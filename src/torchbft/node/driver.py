@@ -40,6 +40,7 @@ from torchbft.node.context import HostedPeer, NodeContext
 from torchbft.node.differences import DifferenceWatch
 from torchbft.node.feature_service import NODE_PARTS, FeatureService
 from torchbft.node.fingerprints import FINGERPRINT, Fingerprints
+from torchbft.node.fit_reports import receive_fit
 from torchbft.node.invitations.service import InvitationService
 from torchbft.node.ipc import IpcEndpoint
 from torchbft.node.jobs import JobQueue
@@ -350,6 +351,7 @@ class PeerHost:
     def _on_fingerprint(self, sender: PeerId, message: bytes) -> None:
         self._fingerprints.on_message(sender, message)
         self._abstentions.on_message(sender, message)
+        receive_fit(self._node, sender, message)
         self._trainer.start_agreement.feed(Received(sender, message))
         if self._differences.on_message(sender, message):
             self._trainer.report_differences()

@@ -38,6 +38,7 @@ from torchbft.primitives.errors import (
 )
 from torchbft.primitives.filemap import FileMap, anonymous_file, descriptor_of, map_file
 from torchbft.primitives.site_metrics import MetricValues, SiteReport
+from torchbft.primitives.telemetry import Fit
 from torchbft.protocols.abstentions import AbstentionCause
 from torchbft.protocols.fingerprints import STEP_BYTES, SUBJECTS, Subject
 
@@ -114,6 +115,13 @@ class JudgeStatus(wire.Wire, frozen=True, tag="judging"):
     """Trainer to node, and on to the other nodes: why it judges no updates, or None if it does."""
 
     cause: AbstentionCause | None
+
+
+class ModelFit(wire.Wire, frozen=True, tag="fit"):
+    """Trainer to node, and on to the other nodes: how a round's first model fits its data."""
+
+    round: wire.Count
+    fit: Fit
 
 
 class TrainerWarning(wire.Wire, frozen=True, tag="notice"):
@@ -256,6 +264,7 @@ IpcMessage = (
     | JudgeStatus
     | Evaluation
     | JudgedLoss
+    | ModelFit
     | NamedMetrics
     | Leave
     | BeginRun

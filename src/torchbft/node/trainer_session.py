@@ -12,6 +12,7 @@ from torchbft.node.abstentions import Abstentions
 from torchbft.node.context import NodeContext
 from torchbft.node.differences import DifferenceWatch
 from torchbft.node.fingerprints import Fingerprints
+from torchbft.node.fit_reports import announce_fit
 from torchbft.node.lifecycle import NodeLifecycle
 from torchbft.node.model_service import ModelService
 from torchbft.node.start_agreement import StartAgreement
@@ -163,6 +164,8 @@ class TrainerSession:
                 self.optimizer = message.name
             case ipc.JudgeStatus():
                 self._abstentions.announce(message)
+            case ipc.ModelFit():
+                announce_fit(node, message)
             case ipc.Evaluation() | ipc.JudgedLoss():
                 node.emit(message)
             case ipc.NamedMetrics():

@@ -502,6 +502,9 @@ class Format:
             "part of the agreed state",
         ),
     )
+    has_track_record = _addition(
+        8, "[A track record](docs/protocol/track-record.md) of each member"
+    )
     announces_size_limit = Flag(
         8,
         (

@@ -129,6 +129,21 @@ class Delay(msgspec.Struct, frozen=True):
     cause: Literal["machine", "link", "fetch", "absent"]
 
 
+class Symptom(msgspec.Struct, frozen=True):
+    """What the track record finds wrong with a ``member``.
+
+    The ``value`` of the ``kind`` ``opposed`` is its standing, and of ``size`` its relative norm.
+    """
+
+    member: str
+    kind: Literal["opposed", "size", "edited"]
+    value: Annotated[float, msgspec.Meta(ge=-1e30, le=1e30)]
+
+
+Fit = Literal["better", "unclear", "worse", "far-worse"]
+"""How the agreed model compares with a blank one, on a batch of one member's data."""
+
+
 class RelayOutage(msgspec.Struct, frozen=True):
     """The ``causes`` for the relays that a node cannot use, and whether the outage ``is_total``."""
 
@@ -199,6 +214,10 @@ class RoundEnded(Record, frozen=True, tag="round"):
     """The loss of one batch at the model from which the round started, if this peer judged."""
     connected: tuple[str, ...] | None = None
     """Those of ``refusals`` that this peer had a connection to. None if the writer did not know."""
+    symptoms: tuple[Symptom, ...] = ()
+    """What the track record finds wrong after this round. Empty unless this peer applied it."""
+    fits: dict[str, Fit] = {}
+    """What each judge reported about the model from which the round started."""
 
     def due_shares(self, run: RunSpec | None) -> dict[str, float]:
         """Return what each accepted update would get if nobody found a fault in it."""

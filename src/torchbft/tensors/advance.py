@@ -24,7 +24,8 @@ In version 3, an update that omits a tensor but marks it as idle counts towards 
 Followers, the parameters that change without being trained, take no outer step: their changes are
 pooled like buffers. The vectors of spectral norm are fitted to the new weights.
 
-In version 8, the state's moving averages then follow the new model; see ``decays``.
+In version 8, the state's moving averages then follow the new model; see ``decays``. The state
+also keeps a ``track_record``, which can leave a member out of the next round.
 
 Payloads of ``mask`` and ``sparseloco`` must be passed as readers, from ``codec.read`` or
 ``codec.open``; see ``parameter_step``.
@@ -35,9 +36,10 @@ float buffer values, I integer buffer values, V BatchNorm variances, P values th
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from statistics import median_low
 
 import torch
 from torch import Tensor
@@ -49,7 +51,7 @@ from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.decays import agreed_decays
 from torchbft.tensors.exact import refuse_flushed_subnormals, spans, sum_in_order
-from torchbft.tensors.files.state_file import RULE, StateHeader
+from torchbft.tensors.files.state_file import RULE, MemberRecord, RoundStatistics, StateHeader
 from torchbft.tensors.files.tensor_file import evict_tensor
 from torchbft.tensors.layout import StateLayout, TensorSpec
 from torchbft.tensors.matrix.columns import Columns
@@ -57,7 +59,7 @@ from torchbft.tensors.matrix.update_rows import buffer_rows
 from torchbft.tensors.outer import OuterOptimizer
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.step.averages import AverageStep
-from torchbft.tensors.step.exclusion import unread_authors
+from torchbft.tensors.step.exclusion import opposed_authors, unread_authors
 from torchbft.tensors.step.outer_step import OuterStep
 from torchbft.tensors.step.parameter_step import RoundUpdates
 from torchbft.tensors.step.round_aggregate import (
@@ -76,6 +78,7 @@ from torchbft.tensors.step.state_stream import (
     TensorBlock,
     TensorJobs,
 )
+from torchbft.tensors.step.track_record import next_records, opposed_members, symptoms
 from torchbft.tensors.threads import JOB_VALUES, Jobs
 from torchbft.tensors.update import WRONG_SHAPE, Update, update_error
 
@@ -180,19 +183,49 @@ def aggregate_round(
     peers = read.peers
     moving, followers = read.moving_tensors()
     parameters, statistics, info = read.aggregate(moving, outer)
+    advanced = Advanced(
+        {peers[row]: info.weights_N[row] for row in read.kept},
+        tuple(peers[row] for row in info.refused_by_norm),
+        {peers[row]: info.norms_N[row] for row in read.kept},
+    )
+    if state.layout.format.has_track_record and read.kept:
+        whole = read
+        if len(peers) < len(updates):
+            whole = read_round(state, updates, rule=rule, f=f, ledger=ledger, reads_all=True)
+        records = next_records(
+            state.statistics.records,
+            whole.peers,
+            whole.sent_gram(moving),
+            f,
+            ledger.steps,
+            whole.edited_peers(moving),
+        )
+        statistics = RoundStatistics(statistics.agreement, statistics.norms, records)
+        opposed = set(whole.peers).difference(peers, ledger.left_out)
+        advanced = _with_records(advanced, records, opposed)
     return RoundAggregate(
         moving,
         parameters,
         read.pool(state.layout.select(followers)) if followers else None,
         pooled_buffers(read, moving),
         statistics,
-        Advanced(
-            {peers[row]: info.weights_N[row] for row in read.kept},
-            tuple(peers[row] for row in info.refused_by_norm),
-            {peers[row]: info.norms_N[row] for row in read.kept},
-        ),
+        advanced,
         # Also the updates that screening leaves out count here, so that most are honest.
         agreed_decays([update.layout.decays if update.layout else () for _, update in updates]),
+    )
+
+
+def _with_records(
+    advanced: Advanced, records: Sequence[MemberRecord], opposed: Collection[PeerId]
+) -> Advanced:
+    """Add the symptoms, and the updates that the track record left out, with estimated norms."""
+    typical = median_low(advanced.norms.values())
+    norms = {PeerId(x.name): x.size * typical for x in records if x.name in opposed}
+    return Advanced(
+        {**advanced.weights, **dict.fromkeys(norms, 0.0)},
+        advanced.refused_by_norm,
+        {**advanced.norms, **norms},
+        (*symptoms(records),),
     )
 
 
@@ -204,11 +237,18 @@ def read_round(
     f: int,
     ledger: LedgerFields,
     bounds_tensors: bool = False,
+    reads_all: bool = False,
 ) -> RoundUpdates:
-    """Validate a round's updates, and return those that its step reads."""
+    """Validate a round's updates, and return those that its step reads, or all of them."""
     ordered = _validate_and_sort(updates, state.layout, f)
-    unread = unread_authors([peer for peer, _ in ordered], ledger.left_out, f)
-    ordered = [(peer, update) for peer, update in ordered if peer not in unread]
+    if not reads_all:
+        authors = [peer for peer, _ in ordered]
+        opposed = opposed_members(state.statistics.records)
+        unread = {
+            *unread_authors(authors, ledger.left_out, f),
+            *opposed_authors(authors, opposed, ledger.left_out, rule, f),
+        }
+        ordered = [(peer, update) for peer, update in ordered if peer not in unread]
     peers = [peer for peer, _ in ordered]
     weights = [*capped_weights(ledger.weights, peers, f).values()] if ledger.weights else []
     return RoundUpdates(

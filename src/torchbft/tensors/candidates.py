@@ -71,9 +71,9 @@ class RoundCandidates:
         finally:
             self.scratch.unlink(missing_ok=True)
 
-    def round_updates(self, left_out: Collection[str] = ()) -> RoundUpdates:
-        """Return the updates as the step without these authors reads them."""
-        updates, ledger = self._inputs(left_out)
+    def round_updates(self, left_out: Collection[str] | None = None) -> RoundUpdates:
+        """Return the updates as the step without these authors reads them, or else all."""
+        updates, ledger = self._inputs(left_out or ())
         pipeline = self.pipeline
         return read_round(
             self.base,
@@ -82,6 +82,7 @@ class RoundCandidates:
             f=self.f,
             ledger=ledger,
             bounds_tensors=pipeline.bounds_tensors,
+            reads_all=left_out is None,
         )
 
     def _inputs(

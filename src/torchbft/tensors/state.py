@@ -602,6 +602,7 @@ def _from_content(
 
 def _root_of(header: StateHeader, leaves: Iterable[bytes]) -> bytes:
     layout = header.layout
+    statistics = header.statistics.stored(layout)
     return blake3_digest(
         "state/root",
         layout.version.to_bytes(8, "little"),
@@ -610,7 +611,7 @@ def _root_of(header: StateHeader, leaves: Iterable[bytes]) -> bytes:
         b"".join(count.to_bytes(8, "little") for count in header.counters),
         header.membership_digest,
         header.credit_digest,
-        *([wire.encode(header.statistics)] if layout.format.has_round_statistics else []),
+        *([wire.encode(statistics)] if layout.format.has_round_statistics else []),
     )
 
 

@@ -4,11 +4,13 @@ import json
 import sys
 from dataclasses import replace
 
+import faults
 import pytest
 import sites
 import torch
 from parts.arena.runs import NO_ATTACK
 from parts.sites import jobs, plan, runs, summary
+from parts.sites.faults import play_fault
 from parts.sites.job import NO_PRIOR, PRIOR, Job, PreparedJob, Site
 from torch import nn
 
@@ -99,3 +101,13 @@ def test_wrong_labels_harm_a_site_alone_in_every_job(name):
         return prepared.quality(member.model, 0)
 
     assert quality(job.with_wrong_labels(0)) < quality(job)
+
+
+def test_the_benchmark_of_faults_names_a_bug_and_nobody_without_one(monkeypatch):
+    monkeypatch.setattr(jobs, "load", lambda *_: replace(tiny_job(), rounds=4))
+    runs = {
+        fault: {("iid", 0): play_fault("iid", fault, False, 0)} for fault in (NO_ATTACK, "low_rate")
+    }
+    found = {fault: faults.summarize(each, {("iid", 0): 100.0}) for fault, each in runs.items()}
+    assert [(row["right_cause"], row["honest_named"]) for row in found.values()] == [(0, 0), (1, 0)]
+    assert len([*faults.table(found)]) == 4

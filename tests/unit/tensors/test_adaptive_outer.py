@@ -20,7 +20,7 @@ from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.step import agreement as agreement_module
 from torchbft.tensors.step import orthogonalize
-from torchbft.tensors.step.agreement import agreement
+from torchbft.tensors.step.agreement import agreement, sampled_gram
 from torchbft.tensors.step.orthogonalize import BLOCK_SIDE, EVEN_ENOUGH
 from torchbft.tensors.update import Update
 
@@ -49,7 +49,7 @@ def test_attackers_cannot_move_the_agreement_out_of_the_honest_range(n, f, seed)
     honest = normal(500, seed=seed) + normal(n - f, 500, seed=seed + 10)
     low, high = cosines(honest).aminmax()
     for forged in forgeries(honest, f):
-        assert low - 1e-6 <= agreement(torch.cat([forged, honest])) <= high + 1e-6
+        assert low - 1e-6 <= agreement(sampled_gram(torch.cat([forged, honest]))) <= high + 1e-6
 
 
 def test_a_plain_median_of_the_cosines_can_be_moved():
@@ -60,7 +60,7 @@ def test_a_plain_median_of_the_cosines_can_be_moved():
 def test_with_the_fewest_updates_attackers_cannot_raise_the_momentum():
     honest = normal(500) + normal(3, 500, seed=1)
     for forged in forgeries(honest, 2):
-        assert agreement(torch.cat([forged, honest])) >= cosines(honest).min() - 1e-6
+        assert agreement(sampled_gram(torch.cat([forged, honest]))) >= cosines(honest).min() - 1e-6
 
 
 def test_with_the_fewest_updates_attackers_cannot_erase_the_momentum():
@@ -70,13 +70,15 @@ def test_with_the_fewest_updates_attackers_cannot_erase_the_momentum():
     buffers = state.float_buffers_B, state.int_buffers_I
     updates = [(f"p{i}", Update(row, *buffers)) for i, row in enumerate(rows[:3])]
     after, _ = advance(state, updates, rule=robust.get("median"), f=1, outer=outer, ledger=ledger)
-    assert after.statistics.agreement == state.statistics.agreement < agreement(rows[:3])
+    assert (
+        after.statistics.agreement == state.statistics.agreement < agreement(sampled_gram(rows[:3]))
+    )
 
 
 def test_the_agreement_of_long_updates_is_sampled_from_their_whole_length(monkeypatch):
     rows = torch.cat([normal(50_000).repeat(4, 1), normal(4, 50_000, seed=1)], dim=1)
     monkeypatch.setattr(agreement_module, "SAMPLED_VALUES", 4 * 4096 * 6)
-    assert agreement(rows) == pytest.approx(0.5, abs=0.1)
+    assert agreement(sampled_gram(rows)) == pytest.approx(0.5, abs=0.1)
 
 
 def orthogonalized(matrix, skipped=()):

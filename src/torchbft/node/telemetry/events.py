@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 from typing import NamedTuple
 
+from torchbft.primitives.telemetry import Fit
+
 
 class NodeNotice(NamedTuple):
     """A line for the log and the trace, with its ``logging`` level and the peers it waits for."""
@@ -12,6 +14,14 @@ class NodeNotice(NamedTuple):
     text: str
     level: int = logging.INFO
     waiting_for: tuple[str, ...] = ()
+
+
+class FitReported(NamedTuple):
+    """How the model from which a round started fits a member's data, by its own account."""
+
+    member: str
+    round: int
+    fit: Fit
 
 
 class NodeStarted(NamedTuple):

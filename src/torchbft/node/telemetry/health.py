@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from torchbft.node.telemetry.delays import CAUSES, REMEDIES, MemberDelay, member_delays
+from torchbft.node.telemetry.faults import likely_fault
 from torchbft.node.telemetry.learning import (
     FLAT_CHANGE,
     LearningCurve,
@@ -40,7 +41,7 @@ STREAK = 3
 """Something that happens in so many rounds in a row is no accident."""
 HARMFUL_SHARE = 0.5
 """A member looks harmful if it is both left out and suspected in this share of its rounds."""
-LEFT_OUT_CODES = ("different", "harmful", "left-out")
+LEFT_OUT_CODES = ("different", "harmful", "left-out", "opposed")
 """The findings about a member whose updates hardly count."""
 SLOW_SHARE, SLOW_SECONDS = 0.2, 30.0
 """A member gets a warning if it has cost this share of the recent time, and so many seconds."""
@@ -160,7 +161,11 @@ def diagnose(seen: RunSymptoms) -> Health:
         text = f"the run is not fully protected: {protected.reason}. {protection_remedy}"
         findings.append(Finding("not-screened", text))
     for name in _current_members(seen):
-        findings += _left_out(seen, name)
+        fault = likely_fault(seen.rounds, name)
+        if fault is not None:
+            findings.append(Finding(*fault, name))
+        # Without evidence, a member that is left out may only be different.
+        findings += (x for x in _left_out(seen, name) if x.needs_action or fault is None)
         findings += _missing(seen, name)
     delays = () if seen.is_rehearsal else member_delays(seen.rounds)
     findings += (finding for delay in delays for finding in _slow(seen, delay))

@@ -145,6 +145,8 @@ class TelemetryRecorder:
         self._traffic_before = (Traffic(), Traffic())
         self.phase_seconds = defaultdict[str, float](float)
         self.train_seconds = 0.0
+        self.fits: dict[str, tuple[int, telemetry.Fit]] = {}
+        """Each member's latest report, and its round."""
         self.timed_rounds = 0
         self.height = 0
 
@@ -380,6 +382,12 @@ class TelemetryRecorder:
                 suspects=stats.suspects,
                 screened_out=screened_out,
                 judged_loss=stats.judged_loss,
+                symptoms=stats.advanced.symptoms if stats.advanced else (),
+                fits={
+                    name: fit
+                    for name, (number, fit) in self.fits.items()
+                    if number == round_ and name in accepted
+                },
                 delays=() if stats.had_outage else tuple(stats.delays),
             )
         )

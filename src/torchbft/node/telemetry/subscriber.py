@@ -13,6 +13,7 @@ from torchbft.node.context import HostedPeer
 from torchbft.node.ipc import Evaluation, JudgedLoss, NamedMetrics
 from torchbft.node.model_store import AppliedRound
 from torchbft.node.telemetry.events import (
+    FitReported,
     NodeNotice,
     NodeStarted,
     PhaseEnded,
@@ -99,6 +100,8 @@ class TelemetrySubscriber:
                 recorder.mark(*event, now)
             case JudgedLoss():
                 recorder.judged_loss(event)
+            case FitReported():
+                recorder.fits[event.member] = event.round, event.fit
             case NamedMetrics():
                 recorder.health.add_metrics(event.round, event.values)
             case Evaluation():

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.site_metrics import RoundMetrics
+from torchbft.primitives.telemetry import Fit
 from torchbft.protocols.abstentions import AbstentionCause
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.tensors.layout import StateLayout
@@ -224,6 +225,9 @@ class NodeLink:
 
     def report_judged_loss(self, round: int, loss: float) -> None:
         """Report the loss of one batch at the model from which a round started."""
+
+    def report_fit(self, round: int, fit: Fit) -> None:
+        """Let all members know how that model compares with a blank one on this member's data."""
 
     def report_metrics(
         self, round: int, values: dict[str, float | None], samples: int, *, is_public: bool

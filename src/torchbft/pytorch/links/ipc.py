@@ -21,6 +21,7 @@ from torchbft.primitives.errors import (
 )
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.printable import printable_record
+from torchbft.primitives.telemetry import Fit
 from torchbft.protocols.abstentions import AbstentionCause
 from torchbft.pytorch.links.base import (
     NodeLink,
@@ -153,6 +154,9 @@ class ProcessLink(NodeLink):
 
     def report_judged_loss(self, round: int, loss: float) -> None:
         self._send(ipc.JudgedLoss(round, loss))
+
+    def report_fit(self, round: int, fit: Fit) -> None:
+        self._send(ipc.ModelFit(round, fit))
 
     def report_metrics(
         self, round: int, values: dict[str, float | None], samples: int, *, is_public: bool

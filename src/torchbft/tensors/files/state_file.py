@@ -52,7 +52,29 @@ NO_DIGEST = bytes(32)
 _Norm = Annotated[float, msgspec.Meta(ge=0.0, le=sys.float_info.max)]
 
 
-class RoundStatistics(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True):
+MAX_RECORDED = 1e30
+_Size = Annotated[float, msgspec.Meta(ge=1 / MAX_RECORDED, le=MAX_RECORDED)]
+
+
+class MemberRecord(wire.Wire, frozen=True):
+    """One member's entry in the track record. ``track_record`` explains the terms.
+
+    Attributes:
+        support, weight: The two sums of its standing.
+        size: That of its update in the last round.
+        usual_size: A moving average of the sizes that were not unusual.
+        is_edited: That update came mostly from an edit of the weights.
+    """
+
+    name: wire.Name
+    support: Annotated[float, msgspec.Meta(ge=-MAX_RECORDED, le=MAX_RECORDED)] = 0.0
+    weight: Annotated[float, msgspec.Meta(ge=0.0, le=MAX_RECORDED)] = 0.0
+    size: _Size = 1.0
+    usual_size: _Size = 1.0
+    is_edited: bool = False
+
+
+class EarlierStatistics(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True):
     """What a version 3 state records of the last round that counted.
 
     Attributes:
@@ -63,6 +85,27 @@ class RoundStatistics(msgspec.Struct, frozen=True, forbid_unknown_fields=True, a
 
     agreement: Annotated[float, msgspec.Meta(ge=0.0, le=1.0)] = 1.0
     norms: Annotated[tuple[tuple[str, _Norm], ...], msgspec.Meta(max_length=MAX_CONTRIBUTORS)] = ()
+
+    def current(self) -> RoundStatistics:
+        """Return these in the latest form."""
+        return RoundStatistics(*msgspec.structs.astuple(self))
+
+
+class RoundStatistics(EarlierStatistics, frozen=True):
+    """What a state records of its rounds. Version 8 adds the ``records``, in order of name."""
+
+    records: Annotated[tuple[MemberRecord, ...], msgspec.Meta(max_length=MAX_CONTRIBUTORS)] = ()
+
+    def stored(self, layout: StateLayout) -> EarlierStatistics:
+        """Return the form that a layout's format encodes."""
+        if layout.format.has_track_record:
+            return self
+        return EarlierStatistics(self.agreement, self.norms)
+
+
+def statistics_type(layout: StateLayout) -> type[EarlierStatistics]:
+    """Return the form that a layout's format encodes."""
+    return RoundStatistics if layout.format.has_track_record else EarlierStatistics
 
 
 @dataclass(frozen=True)
@@ -152,7 +195,7 @@ def metadata_of(header: StateHeader) -> dict[str, str]:
         initial = tuple((digest.hex(), name not in layout.slices) for name, digest in digests)
         metadata = _MetadataV2(*fields, initial)
     if layout.format.has_round_statistics:
-        later = initial, layout.local, wire.encode(header.statistics)
+        later = initial, layout.local, wire.encode(header.statistics.stored(layout))
         metadata = _MetadataV3(*fields, *later)
     if layout.format.has_averages:
         metadata = _MetadataV8(*fields, *later, tuple(sorted(header.average_updates.items())))
@@ -222,7 +265,8 @@ def _header(text: str) -> StateHeader:
     statistics = RoundStatistics()
     if isinstance(metadata, _MetadataV3):
         layout = replace(layout, local=metadata.local)
-        statistics = wire.decode(metadata.statistics, RoundStatistics, limit=len(text))
+        stored_as = statistics_type(layout)
+        statistics = wire.decode(metadata.statistics, stored_as, limit=len(text)).current()
     membership = bytes.fromhex(metadata.membership)
     credit = bytes.fromhex(metadata.credit)
     averages = metadata.averages if isinstance(metadata, _MetadataV8) else ()

@@ -25,18 +25,9 @@ SAMPLED_VALUES = 1 << 22
 """Larger updates are compared on evenly spaced blocks of columns, with this many values in all."""
 
 
-def agreement(rows_ND: RowSource) -> float:
-    """Return the typical cosine between two updates, clamped to [0, 1]. Bitwise reproducible.
-
-    It is the median, over the updates, of each one's median cosine with the others (the repeated
-    median of Siegel 1982). Suppose that b updates are Byzantine. With n ≥ 2b + 2, the honest
-    updates are a majority in both medians, so the result lies between the smallest and the largest
-    cosine of two honest updates. Ties go to the larger value, so with n = 2b + 1 it is still not
-    below the smallest. An update of zeros agrees with every other.
-    """
+def sampled_gram(rows_ND: RowSource) -> Float64s:
+    """Return the updates' inner products, on a sample if they are large. Bitwise reproducible."""
     n, d = rows_ND.shape
-    if n < 2:
-        return 1.0
     blocks = -(-d // BLOCK_COLUMNS)
     gram_NN = np.zeros((n, n))
     count = min(blocks, max(SAMPLED_VALUES // (n * BLOCK_COLUMNS), 1))
@@ -45,6 +36,21 @@ def agreement(rows_ND: RowSource) -> float:
     for span in wide_spans(rows_ND, BLOCK_COLUMNS) if count == blocks else sampled:
         for block_NN in _block_grams(rows_ND, span):
             gram_NN += block_NN
+    return gram_NN
+
+
+def agreement(gram_NN: Float64s) -> float:
+    """Return the typical cosine between two updates, clamped to [0, 1]. Bitwise reproducible.
+
+    It is the median, over the updates, of each one's median cosine with the others (the repeated
+    median of Siegel 1982). Suppose that b updates are Byzantine. With n ≥ 2b + 2, the honest
+    updates are a majority in both medians, so the result lies between the smallest and the largest
+    cosine of two honest updates. Ties go to the larger value, so with n = 2b + 1 it is still not
+    below the smallest. An update of zeros agrees with every other.
+    """
+    n = len(gram_NN)
+    if n < 2:
+        return 1.0
     norms_N = sqrt(gram_NN.diagonal())
     products_NN = norms_N[:, None] * norms_N
     cosines_NN = np.divide(gram_NN, products_NN, out=np.ones((n, n)), where=products_NN > 0)

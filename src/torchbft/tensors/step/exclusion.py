@@ -1,6 +1,6 @@
-"""Aggregate a round without the updates that screening has left out.
+"""Aggregate a round without the updates that screening or the track record leaves out.
 
-Each of the k updates that are left out counts against the rule's f. Otherwise the rule would
+Each of the k updates that screening drops counts against the rule's f. Otherwise the rule would
 discard f more, which are then honest ones. Screening can be wrong, so every other defence keeps the
 full f: what moves, buffers, rare rows, member weights and the codecs' own. The rule's inputs are
 also clipped to the (f + 1)-th largest norm, which is at most an honest update's.
@@ -33,6 +33,30 @@ def unread_authors(authors: Sequence[str], left_out: Collection[str], f: int) ->
     """
     spare = len(authors) - (2 * f + 1)
     return [name for name in authors if name in left_out][:spare]
+
+
+def opposed_authors(
+    authors: Sequence[str], opposed: Sequence[str], left_out: Collection[str], rule: Rule, f: int
+) -> list[str]:
+    """Return the first of the ``opposed`` members whose updates the round can do without.
+
+    The track record gets only the places that screening leaves, so the judges can overrule it.
+    Unlike screening's, its exclusions do not lower the rule's f.
+
+    Example:
+        >>> from torchbft import robust
+        >>> rule = robust.get("median")
+        >>> opposed_authors("abcd", "a", "", rule, 1), opposed_authors("abcd", "a", "d", rule, 1)
+        (['a'], [])
+    """
+    places = max(f - len(left_out), 0)
+    found = [name for name in opposed if name in authors and name not in left_out][:places]
+    while found:
+        count = len(authors) - len(left_out) - len(found)
+        if count > 2 * f and rule.withstands(n=count, f=f):
+            break
+        found.pop()
+    return found
 
 
 class _ClippedRows(RoundRows):

@@ -26,7 +26,7 @@ from torchbft.tensors.compression.mask import MaskReader
 from torchbft.tensors.compression.mask_rows import part_rows
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.compression.sparseloco import SparseLoCoReader, clipped_rows
-from torchbft.tensors.exact import Array, RoundRows, RowSource
+from torchbft.tensors.exact import Array, Float64s, RoundRows, RowSource
 from torchbft.tensors.files.state_file import RoundStatistics
 from torchbft.tensors.layout import StateLayout, TensorSpec
 from torchbft.tensors.matrix.columns import Columns
@@ -35,7 +35,7 @@ from torchbft.tensors.matrix.update_rows import UpdateRows
 from torchbft.tensors.outer import AdaptiveOuterSGD, OuterOptimizer
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.step import rare_signals
-from torchbft.tensors.step.agreement import agreement
+from torchbft.tensors.step.agreement import agreement, sampled_gram
 from torchbft.tensors.step.exclusion import ExcludingRule
 from torchbft.tensors.step.outer_step import Aggregate, history_of
 from torchbft.tensors.step.row_bounds import write_bounded_mean
@@ -94,6 +94,7 @@ class RoundUpdates:
         self._excluded = len(left_out)
         self._bounds_tensors = bounds_tensors
         self._turn = state.inner_step // max(inner_step - state.inner_step, 1)
+        self._sent_gram: Float64s | None = None
         self._masked, self._sparse = self._readers(MaskReader), self._readers(SparseLoCoReader)
 
     def moving_tensors(self) -> tuple[StateLayout, set[str]]:
@@ -145,7 +146,12 @@ class RoundUpdates:
         norms: dict[str, float] = {}
         if has_marks:
             info, norms = self._add_rare_signals(columns, rare_R, rare_E, info, gradient_P)
-        measured = self.agreement(rows_NP, outer)
+        measured = 1.0
+        if isinstance(outer, AdaptiveOuterSGD):
+            gram_NN = sampled_gram(rows_NP)
+            measured = self.agreement(gram_NN)
+            if not (f and (self._masked or self._sparse)):  # whose defences rescale the updates
+                self._sent_gram = gram_NN
         for spec in columns.specs:
             if (factor := self.dense_factor(spec, outer)) != 1:
                 gradient_P[columns.places[spec.name]] *= factor
@@ -170,11 +176,24 @@ class RoundUpdates:
             rule = ExcludingRule(self._rule, self.kept, self._excluded)
         return aggregate_by_steps(rule, rows_NP, self.f, history, self.steps, out_P, self.weights)
 
-    def agreement(self, rows_NP: RowSource, outer: OuterOptimizer) -> float:
-        """Return the agreement of such rows, or 1 if the outer optimizer does not use it."""
-        if not isinstance(outer, AdaptiveOuterSGD):
-            return 1.0
-        measured = agreement(rows_NP)
+    def sent_gram(self, layout: StateLayout) -> Float64s:
+        """Return the ``sampled_gram`` of the updates as they were sent, in what moves."""
+        if self._sent_gram is None:
+            self._sent_gram = sampled_gram(self.matrix(layout, 0)[1])
+        return self._sent_gram
+
+    def edited_peers(self, layout: StateLayout) -> list[PeerId]:
+        """Return those that mark most of the values that the rule moves as followers."""
+
+        def marked(own: StateLayout) -> int:
+            return sum(layout.specs[name].size for name in own.followers if name in layout.slices)
+
+        rows = zip(self.peers, self.rows, strict=True)
+        return [peer for peer, (_, own) in rows if 2 * marked(own) > layout.parameter_count]
+
+    def agreement(self, gram_NN: Float64s) -> float:
+        """Return the agreement of updates with these inner products."""
+        measured = agreement(gram_NN)
         if len(self.kept) < 2 * (self.f - self._excluded) + 2:  # attackers can then raise it
             return min(measured, self.state.statistics.agreement)
         return measured

@@ -29,16 +29,18 @@ from torchbft.primitives.digests import Buffer
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import MAX_CONTRIBUTORS
+from torchbft.primitives.telemetry import Symptom
 from torchbft.tensors.compression import BaseCodec
 from torchbft.tensors.compression.mask import MaskCodec, PartColumns
 from torchbft.tensors.decays import Decay, decode_decays, encode_decays
 from torchbft.tensors.exact import Array
-from torchbft.tensors.files.state_file import MAX_RULE_TENSORS, RoundStatistics
+from torchbft.tensors.files.state_file import MAX_RULE_TENSORS, EarlierStatistics, RoundStatistics
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.matrix.columns import Columns
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.step.outer_step import Aggregate
 from torchbft.tensors.step.rounding import read_rounded, rounded_bytes, write_rounded
+from torchbft.tensors.step.track_record import symptoms
 
 MAX_HEADER_BYTES = 128 * 1024
 """Enough for the most tensors, and for the most members with the longest names."""
@@ -54,11 +56,13 @@ class Advanced:
         weights: Each update's effective share of the aggregate.
         refused_by_norm: Peers whose update was dropped for being too far from the median.
         norms: The Euclidean norm of each update.
+        symptoms: What the track record finds wrong after the round.
     """
 
     weights: Mapping[PeerId, float]
     refused_by_norm: tuple[PeerId, ...]
     norms: Mapping[PeerId, float]
+    symptoms: tuple[Symptom, ...] = ()
 
 
 @dataclass(frozen=True, eq=False)
@@ -87,16 +91,20 @@ def moving_buffers(state: AgreedState, moving: StateLayout) -> AgreedState:
     return state.select({spec.name for spec in moving.tensors if spec.kind != "parameter"})
 
 
-class _Header(wire.Wire, frozen=True):
+class _EarlierHeader(wire.Wire, frozen=True):
     """``motions`` has a byte per tensor. A member has its weight, its norm and its rejection."""
 
     motions: bytes
     part: wire.Count
-    statistics: RoundStatistics
+    statistics: EarlierStatistics
     rule_keys: Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_RULE_TENSORS)]
     members: Annotated[
         tuple[tuple[wire.Name, float, float, bool], ...], msgspec.Meta(max_length=MAX_CONTRIBUTORS)
     ]
+
+
+class _Header(_EarlierHeader, frozen=True):
+    statistics: RoundStatistics
 
 
 @dataclass(frozen=True)
@@ -126,9 +134,8 @@ class AggregateCodec:
         columns = parameters.columns
         keys = tuple(parameters.rule_state)
         part = columns.part if isinstance(columns, PartColumns) else 0
-        head = wire.encode(
-            _Header(bytes(motions.values()), part, aggregate.statistics, keys, members)
-        )
+        statistics = aggregate.statistics.stored(aggregate.moving)
+        head = wire.encode(_EarlierHeader(bytes(motions.values()), part, statistics, keys, members))
         vectors = [(columns, x) for x in (parameters.gradient_P, *parameters.rule_state.values())]
         vectors += [followers] if followers else []
         rest = (
@@ -155,7 +162,9 @@ class AggregateCodec:
         data = np.frombuffer(encoded, np.uint8)
         layout = state.layout
         length = int.from_bytes(data[:4].tobytes(), "little")
-        header = wire.decode(data[4 : 4 + length].data, _Header, limit=MAX_HEADER_BYTES)
+        kind = _Header if layout.format.has_track_record else _EarlierHeader
+        header = wire.decode(data[4 : 4 + length].data, kind, limit=MAX_HEADER_BYTES)
+        statistics = header.statistics.current()
         moving, following = _selections(header, layout)
         columns = self._columns(moving, header.part)
         others = self._columns(following, header.part)
@@ -179,18 +188,19 @@ class AggregateCodec:
         rule_state = dict(zip(header.rule_keys, history, strict=True))
         return RoundAggregate(
             moving,
-            Aggregate(columns, gradient_P, header.statistics.agreement, rare_R, rule_state),
+            Aggregate(columns, gradient_P, statistics.agreement, rare_R, rule_state),
             (others, read_rounded(change, others, self.bits)) if following.tensors else None,
             replace(
                 buffers,
                 float_buffers_B=torch.from_numpy(floats.view("<f4").astype(np.float32)),
                 int_buffers_I=torch.from_numpy(integers.view("<i8").astype(np.int64)),
             ),
-            header.statistics,
+            statistics,
             Advanced(
                 {PeerId(name): weight for name, weight, _, _ in header.members},
                 tuple(PeerId(name) for name, _, _, is_rejected in header.members if is_rejected),
                 {PeerId(name): norm for name, _, norm, _ in header.members},
+                (*symptoms(statistics.records),),
             ),
             decays,
         )
@@ -202,7 +212,7 @@ class AggregateCodec:
         return PartColumns(codec, layout, part) if isinstance(codec, MaskCodec) else Columns(layout)
 
 
-def _selections(header: _Header, layout: StateLayout) -> tuple[StateLayout, StateLayout]:
+def _selections(header: _EarlierHeader, layout: StateLayout) -> tuple[StateLayout, StateLayout]:
     """Return the layouts of the tensors that move, and of the followers that do."""
     if len(header.motions) != len(layout.specs):
         raise DecodeError(

@@ -59,7 +59,7 @@ class ApproximateModel:
         rows_NS = torch.from_numpy(sketch_NS).float()
         no_history = candidates.pipeline.rule.init(rows_NS.shape[1])
         result_S, _, _ = updates.apply_rule(rows_NS, no_history)
-        self._agreement = updates.agreement(rows_NS, self._outer)
+        self._agreement = updates.agreement(gram_NN)
         kept_K = updates.kept
         norms_N = matrix.unclipped_norms(gram_NN)
         clipped_N = clipping_factors(norms_N, norm_bound(norms_N, candidates.f))

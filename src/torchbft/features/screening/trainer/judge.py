@@ -20,6 +20,7 @@ from torchbft.features.screening.ledger.rows import CheckScores
 from torchbft.features.screening.trainer import trial
 from torchbft.features.screening.trainer.approximation import approximate
 from torchbft.features.screening.trainer.evidence import ALARM_BATCHES, JudgeMemory
+from torchbft.features.screening.trainer.fit import FitWatch
 from torchbft.features.screening.trainer.meter import (
     Approximation,
     CandidateMeter,
@@ -55,6 +56,11 @@ class UpdateJudge(CandidateMeter):
     def memory(self) -> JudgeMemory:
         """What this judge knows from earlier rounds."""
         return JudgeMemory(excuses_dilution=self._settings.excuse_dilution is True)
+
+    @cached_property
+    def fit_watch(self) -> FitWatch:
+        """How well the agreed model fits this member's data."""
+        return FitWatch()
 
     @property
     def _settings(self) -> Screening:
@@ -167,6 +173,7 @@ class UpdateJudge(CandidateMeter):
 
     def _measure(self, measured: MeasuredRound, question: ScreeningQuestion) -> _Scores:
         self.memory.begin(question.round)
+        self.fit_watch.begin(question.round)
         if not self._run.format.checks_candidates:
             scores = yield from self._harm_scores(measured, question)
         elif question.attempt.is_trial:
@@ -261,6 +268,10 @@ class UpdateJudge(CandidateMeter):
             _, slopes = yield from self._slopes(measured, measured.base, batch)
         if not slopes:
             return None
+        if self.fit_watch.latest is None:
+            fit = self.fit_watch.rate(before, lambda: self._blank_losses(measured, batches)[0])
+            if self._member is not None:
+                self._member.node.link.report_fit(question.round, fit)
         return before, after, *(x if abs(x) < _STEEPEST else _STEEPEST for x in slopes)
 
     def _trial_scores(self, measured: MeasuredRound, question: ScreeningQuestion) -> _Scores:

@@ -41,7 +41,7 @@ class UpdateMatrix:
 
     Args:
         candidates: The round.
-        left_out: Authors whose updates are read only as far as the real step reads them.
+        left_out: If given, only the updates are read that the step without these authors reads.
 
     Attributes:
         updates: Those that are read.
@@ -53,7 +53,9 @@ class UpdateMatrix:
     """
 
     @standard_tensor_defaults()
-    def __init__(self, candidates: RoundCandidates, left_out: Collection[str] = ()) -> None:
+    def __init__(
+        self, candidates: RoundCandidates, left_out: Collection[str] | None = None
+    ) -> None:
         self.updates = candidates.round_updates(left_out)
         layout, self.followers = self.updates.moving_tensors()
         self.columns, rows_NP = self.updates.matrix(layout, candidates.f)

@@ -1,0 +1,97 @@
+"""Name the likely cause of a member's fault, from its track record and its own reports."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from torchbft.primitives.telemetry import RoundEnded
+
+FAULT_CODES = ("checkpoint", "hardware", "input-scale", "labels", "learning-rate", "opposed")
+RECENT = 4
+"""A finding rests on so many of the member's latest rounds, so it ends soon after its cause."""
+ABSURD_SIZE = 1e4
+"""No mistyped learning rate gives an update of this size."""
+
+
+class LikelyFault(NamedTuple):
+    """One of ``FAULT_CODES``, and the evidence with the remedy."""
+
+    code: str
+    text: str
+
+
+def likely_fault(rounds: Sequence[RoundEnded], name: str) -> LikelyFault | None:
+    """Return what a member's latest rounds point to. The more specific evidence comes first."""
+    own = [ended for ended in rounds if name in ended.accepted]
+    sizes = _values(own, name, "size")
+    misfits = _misfits(own, name)
+    has_size = len(sizes) >= 2
+    if sizes and max(sizes) > ABSURD_SIZE:
+        return LikelyFault(
+            "hardware",
+            f"an update of {name} was {max(sizes):.2g} times as large as the others'. The likely"
+            " cause is faulty hardware, or a loss that diverges. It should test its device with"
+            " torchbft doctor --device, and check its learning rate",
+        )
+    if _values(own, name, "edited"):
+        return LikelyFault(
+            "checkpoint",
+            f"the weights of {name} changed mostly outside its optimizer, and the others' did not."
+            " The likely cause is a stale checkpoint that its script loads during the run. It"
+            " should load weights only before torchbft.join",
+        )
+    if misfits.count("far-worse") >= 2:
+        return LikelyFault(
+            "input-scale",
+            f"{name} reports that the agreed model is far worse on its data than a blank one, while"
+            " most others find it better. The likely cause is the scale of its inputs. It should"
+            " compare its units and normalization with the others', and then its labels",
+        )
+    if len(misfits) >= RECENT - 1 or (len(misfits) >= 2 and has_size):
+        return LikelyFault(
+            "labels",
+            f"{name} reports that the agreed model is worse on its data than a blank one, while"
+            " most others find it better. The likely cause is its labels. It should check that they"
+            " belong to their inputs and mean the same as the others', and then its preprocessing",
+        )
+    if has_size:
+        return LikelyFault("learning-rate", _describe_size(name, statistics.median_low(sizes)))
+    if len(standings := _values(own, name, "opposed")) >= RECENT - 1:
+        return LikelyFault(
+            "opposed",
+            f"the updates of {name} have opposed the others' while those agreed: its standing is"
+            f" {standings[-1]:.2f}, where 1 is like them and -1 is reversed. It should check the"
+            " sign of its loss and its labels. Otherwise it attacks, or its data conflicts",
+        )
+    return None
+
+
+def _values(own: Sequence[RoundEnded], name: str, kind: str) -> list[float]:
+    recent = (symptom for ended in own[-RECENT:] for symptom in ended.symptoms)
+    return [x.value for x in recent if x.member == name and x.kind == kind]
+
+
+def _misfits(own: Sequence[RoundEnded], name: str) -> list[str]:
+    """Return the member's recent reports of a bad fit. If the model fails most, none counts."""
+    reports = [ended.fits for ended in own if name in ended.fits][-RECENT:]
+    return [
+        fits[name]
+        for fits in reports
+        if fits[name] in ("worse", "far-worse") and 2 * [*fits.values()].count("better") > len(fits)
+    ]
+
+
+def _describe_size(name: str, size: float) -> str:
+    if size > 1:
+        return (
+            f"the updates of {name} are {size:.3g} times as large as the others'. The likely cause"
+            " is a learning rate that is too high, unless only its data has much left to learn. It"
+            " should compare its learning rate, schedule and optimizer with theirs"
+        )
+    return (
+        f"the updates of {name} are {1 / size:.3g} times smaller than the others'. The likely cause"
+        " is a learning rate that is too low, unless its data has little left to learn. It should"
+        " compare its learning rate, schedule and frozen layers with theirs"
+    )
