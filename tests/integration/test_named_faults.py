@@ -5,6 +5,8 @@ import subprocess
 
 import pytest
 
+from torchbft.node.telemetry.faults import FAULT_CODES
+from torchbft.verify.run import verify
 from warm_python import warm_python
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -42,8 +44,8 @@ def test_only_a_site_with_wrong_labels_is_named(tmp_path, last, expected):
     options = ("--rounds", "7", "--inner-steps", "10", "--out", "run")
     torchbft("up", "train.py", *sites, *options, "--", "{each}")
     findings = json.loads(torchbft("status", "run", "--json"))["health"]["findings"]
-    assert [(x["code"], x["member"]) for x in findings if x["needs_action"]] == expected
+    assert [(x["code"], x["member"]) for x in findings if x["code"] in FAULT_CODES] == expected
     for name in ("peer-1", "peer-4"):
         log = (tmp_path / "run" / "peers" / name / "trainer.log").read_text()
         assert ("The likely cause is its labels" in log) == bool(expected)
-    assert json.loads(torchbft("verify", "run", "--json"))["ok"]
+    assert verify(tmp_path / "run").ok

@@ -38,7 +38,7 @@ def test_a_harmful_update_is_dropped_and_the_verifier_repeats_that(tmp_path, mon
     (attacker,) = choose_attackers(plan.names, 1, plan.seed)
     if plan.adaptive_steps:
         ignore_pacing(monkeypatch, attacker)
-    result = run_demo(plan, "sign_flip", 1, references=False, quiet=True)
+    result = run_demo(plan, "turned", 1, references=False, quiet=True)
     assert result["honest_roots_equal"]
     verdict = verify(plan.out)
     assert verdict.ok

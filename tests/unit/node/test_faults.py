@@ -18,8 +18,8 @@ def ended(*found, fit="better", others="better"):
 
 
 CAUSES = [
-    ("learning-rate", [ended(("size", 20.0))] * 2),
-    ("learning-rate", [ended(("size", 0.05))] * 2),
+    ("learning-rate", [ended(("size", 20.0))] * 3),
+    ("learning-rate", [ended(("size", 0.05))] * 3),
     ("hardware", [ended(("size", 1e20))]),
     ("checkpoint", [ended(("size", 9.0), ("edited", 1.0))]),
     ("input-scale", [ended(fit="far-worse")] * 2),
@@ -36,6 +36,10 @@ def test_a_cause_is_named_once_it_is_clear_and_until_it_ends(code, rounds):
     assert likely_fault(rounds + [ended()] * RECENT, "d") is None
     health = diagnose(RunSymptoms(local_run(4), rounds))
     assert [(x.code, x.member) for x in health.findings if x.needs_action] == [(code, "d")]
+
+
+def test_sizes_that_swing_are_no_learning_rate():
+    assert likely_fault([ended(("size", 9.0)), ended(("size", 0.1))] * 9, "d") is None
 
 
 @pytest.mark.parametrize("others", ["worse", "unclear"])

@@ -11,6 +11,8 @@ from torchbft.primitives.telemetry import RoundEnded
 FAULT_CODES = ("checkpoint", "hardware", "input-scale", "labels", "learning-rate", "opposed")
 RECENT = 4
 """A finding rests on so many of the member's latest rounds, so it ends soon after its cause."""
+USUALLY = 3
+"""Mild evidence must appear in so many of them. Rare classes and events make single rounds odd."""
 ABSURD_SIZE = 1e4
 """No mistyped learning rate gives an update of this size."""
 
@@ -27,7 +29,6 @@ def likely_fault(rounds: Sequence[RoundEnded], name: str) -> LikelyFault | None:
     own = [ended for ended in rounds if name in ended.accepted]
     sizes = _values(own, name, "size")
     misfits = _misfits(own, name)
-    has_size = len(sizes) >= 2
     if sizes and max(sizes) > ABSURD_SIZE:
         return LikelyFault(
             "hardware",
@@ -47,18 +48,21 @@ def likely_fault(rounds: Sequence[RoundEnded], name: str) -> LikelyFault | None:
             "input-scale",
             f"{name} reports that the agreed model is far worse on its data than a blank one, while"
             " most others find it better. The likely cause is the scale of its inputs. It should"
-            " compare its units and normalization with the others', and then its labels",
+            " compare its units and normalization with the others', and then its labels. If"
+            " both are right, it may be the victim of an attack, so do not remove it for this",
         )
-    if len(misfits) >= RECENT - 1 or (len(misfits) >= 2 and has_size):
+    if len(misfits) >= USUALLY or min(len(misfits), len(sizes)) >= 2:
         return LikelyFault(
             "labels",
             f"{name} reports that the agreed model is worse on its data than a blank one, while"
             " most others find it better. The likely cause is its labels. It should check that they"
-            " belong to their inputs and mean the same as the others', and then its preprocessing",
+            " belong to their inputs and mean the same as the others', and then its preprocessing."
+            " If both are right, it may be the victim of an attack, so do not remove it for this",
         )
-    if has_size:
-        return LikelyFault("learning-rate", _describe_size(name, statistics.median_low(sizes)))
-    if len(standings := _values(own, name, "opposed")) >= RECENT - 1:
+    for alike in ([x for x in sizes if x > 1], [x for x in sizes if x < 1]):
+        if len(alike) >= USUALLY:
+            return LikelyFault("learning-rate", _describe_size(name, statistics.median(alike)))
+    if len(standings := _values(own, name, "opposed")) >= USUALLY:
         return LikelyFault(
             "opposed",
             f"the updates of {name} have opposed the others' while those agreed: its standing is"

@@ -25,6 +25,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 import numpy as np
 from msgspec.structs import replace
 
+from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import MAX_CONTRIBUTORS
 from torchbft.primitives.telemetry import Symptom
 from torchbft.tensors.exact import Float64s, sqrt
@@ -124,7 +125,7 @@ def _directions(cosines_NN: Float64s, rank: int) -> Iterator[tuple[float, float]
     """
     n = len(cosines_NN)
     ordered_NO = _others(cosines_NN)
-    k = max(rank, (n - 1) // 3)
+    k = max(rank, FaultModel(n).f)
     lowest_N1, next_N1 = ordered_NO[:, k - 1, None], ordered_NO[:, k, None]
     without_NN = np.where(cosines_NN <= lowest_N1, next_N1, lowest_N1)  # [j, i]: j's without i
     agreements_N = _others(without_NN.T)[:, k - 1].clip(min=0.0)

@@ -314,8 +314,11 @@ def test_a_check_takes_one_forward_pass_and_one_gradient_for_any_number_of_membe
         with_gradients.append(torch.is_grad_enabled())
         return loss(model, batch)
 
-    assert len(Round(towards(*[1] * n), counting).ask()) == 1 + n
-    assert with_gradients == [False, True]
+    found = Round(towards(*[1] * n), counting)
+    assert len(found.ask()) == 1 + n
+    assert with_gradients == [False, True, False], "the first also measures a blank model"
+    found.ask()
+    assert with_gradients[3:] == [False, True]
 
 
 @pytest.mark.parametrize(("rises", "is_alarm"), [([9, -9], 0), ([9, 9, -19], 0), ([9, -1, 1], 1)])
