@@ -319,6 +319,7 @@ class Members:
         self._graph = graph = build_topology(settings, NAMES)
         bound = graph.tolerance if case.byzantine < 0 else case.byzantine
         config = io.GossipConfig(bytes(32), settings, graph, {}, bound, problem.rounds, 0)
+        config = replace(config, has_track_record=True)
         if case.screened:
             config = replace(config, screening_batches=Screening().batches)
         kind = GossipReplica if case.compensated else UncompensatedReplica
@@ -327,7 +328,7 @@ class Members:
         self._public = {name: replica.info.initial for name, replica in self._replicas.items()}
         self.attackers = place_attackers(graph, seed) if case.attack else frozenset()
         self._screens = {
-            name: NeighbourScreen(config, replica, f"{seed}/{name}".encode())
+            name: NeighbourScreen(config, name, replica, f"{seed}/{name}".encode())
             for name, replica in self._replicas.items()
             if name not in self.attackers
         }

@@ -100,6 +100,7 @@ class GossipWorld:
             m_min=quorum,
             powers=dict.fromkeys(self.names if votes else (), 1),
             screening_batches=2 if loss else 0,
+            has_track_record=not settings.staleness,
         )
         model = torch.nn.ParameterList([torch.zeros(size)])
         self.starts = dict.fromkeys(self.names, AgreedState.initial(model))
@@ -151,7 +152,7 @@ class GossipWorld:
         saved, self._served[name] = self._saved.get(name), {}
         replica = GossipReplica(self.config, self.starts[name], self._codec, OuterSGD(1.0), saved)
         self.replicas[name], build = replica, self.machines.get(name, GossipMachine)
-        self._screens[name] = NeighbourScreen(self.config, replica, self.keys[name].public)
+        self._screens[name] = NeighbourScreen(self.config, name, replica, self.keys[name].public)
         self._mixing.pop(name, None)
         self._not_checking.discard(name)
         number = saved.round if saved else 0

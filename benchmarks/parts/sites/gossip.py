@@ -19,6 +19,7 @@ from torchbft import robust
 from torchbft.features.gossip.protocol import interface as io
 from torchbft.features.gossip.protocol.replica import GossipReplica
 from torchbft.features.gossip.protocol.screen import Losses, Measurement, NeighbourScreen, complete
+from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Data, Gossip
 from torchbft.pytorch.solo import local_run
 from torchbft.runfile.new_run import NEW_GOSSIP_RULE, RunSettings
@@ -36,7 +37,7 @@ def train(workload: SiteWorkload, members: Sequence[Member], seed: int, last_fac
     config = io.GossipConfig.from_run(run)
     start = AgreedState.initial(members[0].model, version=run.version)
     sites = {
-        each.name: _GossipSite(workload, member, config, start, f"{seed}/{each.name}".encode())
+        each.name: _GossipSite(workload, member, config, start, PeerId(each.name), seed)
         for each, member in zip(run.members, members, strict=True)
     }
     factors = [1.0] * (len(sites) - 1) + [last_factor]
@@ -67,12 +68,13 @@ class _GossipSite:
         member: Member,
         config: io.GossipConfig,
         start: AgreedState,
-        secret: bytes,
+        name: PeerId,
+        seed: int,
     ) -> None:
         self._workload = workload
         self._member = member
         self.replica = GossipReplica(config, start, get_codec("float32"), OuterSGD(1.0))
-        self._screen = NeighbourScreen(config, self.replica, secret)
+        self._screen = NeighbourScreen(config, name, self.replica, f"{seed}/{name}".encode())
 
     def train(self, factor: float) -> io.PublicModel:
         """Take a round's steps, and return the model that the neighbours get."""

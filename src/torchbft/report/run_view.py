@@ -39,6 +39,7 @@ from torchbft.primitives.telemetry import (
     RoundEnded,
     RunEnded,
     RunStarted,
+    Symptom,
     TraceRecord,
     VoteCount,
 )
@@ -456,8 +457,27 @@ class RunView:
             ):
                 factors.setdefault(name, []).append(factor)
         weights = {name: statistics.fmean(given) / len(factors) for name, given in factors.items()}
-        accepted = tuple(sorted(weights))
-        return RoundEnded(at=at, round=number, void=False, accepted=accepted, weights=weights)
+        return RoundEnded(
+            at=at,
+            round=number,
+            void=False,
+            accepted=tuple(sorted(weights)),
+            weights=weights,
+            symptoms=self._gossip_symptoms(number),
+        )
+
+    def _gossip_symptoms(self, number: int) -> tuple[Symptom, ...]:
+        """Return those that most of the traces which can see a member record for it."""
+        records = self.round_records(number)
+        seen: dict[tuple[str, str], list[Symptom]] = {}
+        for record in records:
+            for key, symptom in {(x.member, x.kind): x for x in record.symptoms}.items():
+                seen.setdefault(key, []).append(symptom)
+        return tuple(
+            sorted(alike, key=lambda x: x.value)[len(alike) // 2]
+            for (member, _), alike in seen.items()
+            if 2 * len(alike) > sum(member in record.accepted for record in records)
+        )
 
     def rounds(self) -> list[RoundEnded]:
         """Return the ``agreed`` record of every round, in order."""

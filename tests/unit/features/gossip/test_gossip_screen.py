@@ -49,7 +49,7 @@ class ScreeningPeer:
         config = replace(config, screening_batches=batches)
         self.start = AgreedState.initial(nn.ParameterList([torch.zeros(2)]))
         self.replica = GossipReplica(config, self.start, FLOAT32, OuterSGD(1.0))
-        self.screen = screen.NeighbourScreen(config, self.replica, b"secret")
+        self.screen = screen.NeighbourScreen(config, "me", self.replica, b"secret")
         self.loss = loss
         self.passes = 0
 

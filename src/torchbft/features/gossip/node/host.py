@@ -177,7 +177,7 @@ class GossipHost:
         outer = outer_optimizer_for(run)
         is_pinned = bool(run.task.start_root)
         self._replica = GossipReplica(self._config, start, codec, outer, saved, is_pinned=is_pinned)
-        self._screen = NeighbourScreen(self._config, self._replica, os.urandom(32))
+        self._screen = NeighbourScreen(self._config, me, self._replica, os.urandom(32))
         self._stored = self._save(saved or self._replica.state)
         recorder.run_started(run, start.layout.parameter_count)
         recorder.update_status(force=True, phase="ready", round=self._stored.state.round)

@@ -92,9 +92,9 @@ class GossipTrace:
     def screened(self, mixed: io.Mixed) -> list[str]:
         """Log a step's new exclusions. Return a warning if it is unchecked for a new reason."""
         for name in sorted({*mixed.excluded} - {*self._excluded}):
-            self.recorder.notice(
-                f"leaving {name} out for now: the mix is better without it", logging.INFO
-            )
+            is_opposed = any((x.member, x.kind) == (name, "opposed") for x in mixed.symptoms)
+            why = "it opposes the others" if is_opposed else "the mix is better without it"
+            self.recorder.notice(f"leaving {name} out for now: {why}", logging.INFO)
         self._excluded = mixed.excluded
         self._unchecked = mixed.unchecked or self._unchecked
         if not mixed.unchecked or mixed.unchecked in self._reasons_logged:
@@ -143,5 +143,6 @@ class GossipTrace:
                     train_seconds=self._train_seconds,
                     consensus_seconds=seconds,
                     train_loss=self.recorder.train_loss(effect.round),
+                    symptoms=mixed.symptoms,
                 )
             )

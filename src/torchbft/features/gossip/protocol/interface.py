@@ -20,7 +20,8 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Gossip, RunSpec, Timing
 
 if TYPE_CHECKING:
-    from torchbft.tensors.update import Update
+    from torchbft.primitives.telemetry import Symptom
+from torchbft.tensors.update import Update
 
 ORIGIN = ("architecture", "set of trainable tensors", "set of initial weights", "graph")
 
@@ -38,6 +39,8 @@ class GossipConfig:
         powers: The voting power of each validator of the closing round.
         screening_batches: ``screening.batches``, or 0 in a run without screening.
         limits_transfers: The wait for a model follows from how long the others have taken.
+        has_track_record: Members keep one of their neighbours. With staleness they cannot, since
+            the model of a neighbour that is behind looks like a reversed update.
     """
 
     run_id: bytes
@@ -52,6 +55,7 @@ class GossipConfig:
     powers: Mapping[PeerId, int] = field(default_factory=dict)
     screening_batches: int = 0
     limits_transfers: bool = False
+    has_track_record: bool = False
 
     @staticmethod
     def from_run(run: RunSpec) -> GossipConfig:
@@ -69,6 +73,7 @@ class GossipConfig:
             {PeerId(member.name): member.power for member in run.validators},
             run.screening.batches if run.screening else 0,
             run.format.limits_sizes,
+            run.format.has_track_record and not gossip_settings(run).staleness,
         )
 
 
@@ -143,9 +148,10 @@ class Mixed:
     """The result of ``MixModels``: each neighbour's distance, weight and trust factor.
 
     Attributes:
-        excluded: The neighbours whose models screening left out.
+        excluded: The neighbours whose models screening or the track record left out.
         had_trial: Screening measured the mix without each neighbour.
         unchecked: Why a run with screening could not check the step, if so.
+        symptoms: What the track record finds wrong, also with the member itself.
     """
 
     distances: Mapping[PeerId, float]
@@ -154,6 +160,7 @@ class Mixed:
     excluded: tuple[PeerId, ...] = ()
     had_trial: bool = False
     unchecked: str = ""
+    symptoms: tuple[Symptom, ...] = ()
 
 
 # Effects

@@ -85,6 +85,11 @@ class GossipReplica:
         if saved is not None:
             self.state = saved.select(names)
 
+    @property
+    def public_D(self) -> Tensor:
+        """The parameters as the neighbours hold them."""
+        return self._public.values.parameters_D
+
     def publish(self, effect: io.PublishModel) -> io.Published:
         """Apply the trainer's update, and encode the model for the neighbours.
 
@@ -155,7 +160,7 @@ class GossipReplica:
     ) -> tuple[AgreedState, io.Mixed]:
         """Return the state and the result that ``mix`` would give, and change nothing."""
         state, byzantine = self.state, self._config.byzantine
-        own_D = state.parameters_D if effect.catch_up else self._public.values.parameters_D
+        own_D = state.parameters_D if effect.catch_up else self.public_D
         others = [model.values for _, model in effect.models.values()]
         rows = [other.parameters_D for other in others]
         distances = [mixing.distance(row_D, own_D) for row_D in rows]
@@ -187,7 +192,7 @@ class GossipReplica:
         return Update(state.parameters_D, state.float_buffers_B, state.int_buffers_I, self._layout)
 
     def _unsent(self) -> Tensor:
-        return self.state.parameters_D - self._public.values.parameters_D
+        return self.state.parameters_D - self.public_D
 
     def _decode(self, payload: bytes | memoryview, base: io.PublicModel | None) -> Update:
         reader = (FLOAT32 if base is None else self._codec).read(payload, self._layout)

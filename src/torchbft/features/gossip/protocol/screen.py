@@ -9,6 +9,7 @@ This needs no agreement. With b the bound on Byzantine neighbours, in each conse
 - Upon finding, on new batches, that the mix is clearly better without the worst few, exclude them
   for 3, 12, 48... steps, and try the new candidate.
 - At most b are excluded. Those whose terms end first make room.
+- The member's track record of its neighbours fills the places that remain. So a trial overrules it.
 
 Shape suffixes: M models, B batches.
 """
@@ -25,6 +26,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from torchbft.features.gossip.protocol import interface as io
+from torchbft.features.gossip.protocol.records import NeighbourRecords
 from torchbft.features.gossip.protocol.replica import GossipReplica
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.ids import PeerId
@@ -75,11 +77,14 @@ class NeighbourScreen:
 
     Args:
         config: The run's settings. Without ``screening_batches``, nothing is checked.
+        me: The member's name.
         replica: The member's model.
         secret: Draws the batches and the random trials. No neighbour may know it.
     """
 
-    def __init__(self, config: io.GossipConfig, replica: GossipReplica, secret: bytes) -> None:
+    def __init__(
+        self, config: io.GossipConfig, me: PeerId, replica: GossipReplica, secret: bytes
+    ) -> None:
         self._config = config
         self._replica = replica
         self._secret = secret
@@ -92,11 +97,21 @@ class NeighbourScreen:
         self._next_terms: dict[PeerId, int] = {}
         self._on_probation: set[PeerId] = set()
         """Neighbours that have not been in a trial since their exclusion."""
+        self._records = NeighbourRecords(config, me, replica, secret)
 
     def mix(self, effect: io.MixModels) -> Measuring[io.Mixed]:
         """Take one consensus step. If it cannot be checked, earlier exclusions still apply."""
+        self._records.observe(effect)
+        mixed = yield from self._mix(effect)
+        return replace(mixed, symptoms=self._records.symptoms())
+
+    def _with_opposed(self, effect: io.MixModels, excluded: Collection[PeerId]) -> list[PeerId]:
+        opposed = (name for name in self._records.opposed() if name in effect.models)
+        return [*dict.fromkeys([*excluded, *opposed])][: self._config.byzantine]
+
+    def _mix(self, effect: io.MixModels) -> Measuring[io.Mixed]:
         if not self._config.screening_batches:
-            return self._replica.mix(effect)
+            return self._replica.mix(effect, self._with_opposed(effect, ()))
         self._excluded = {name: end for name, end in self._excluded.items() if end > self._step}
         had_trial = False
         unchecked = ""
@@ -107,7 +122,7 @@ class NeighbourScreen:
         except _BrokenMixError:
             had_trial = True
             effect = replace(effect, models={}, catch_up=False)
-        mixed = self._replica.mix(effect, self._excluded)
+        mixed = self._replica.mix(effect, self._with_opposed(effect, self._excluded))
         self._previous = self._replica.state
         self._step += 1
         return replace(mixed, had_trial=had_trial, unchecked=unchecked)
@@ -188,7 +203,8 @@ class NeighbourScreen:
         self, effect: io.MixModels, names: Sequence[PeerId]
     ) -> tuple[AgreedState, io.Mixed]:
         """Return the step that excluding these neighbours would give."""
-        return self._replica.candidate(effect, [*self._staying(names), *names])
+        excluded = self._with_opposed(effect, [*self._staying(names), *names])
+        return self._replica.candidate(effect, excluded)
 
     def _staying(self, names: Sequence[PeerId]) -> dict[PeerId, int]:
         """Return the other exclusions that remain if these neighbours are excluded."""
