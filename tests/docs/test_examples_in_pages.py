@@ -79,8 +79,7 @@ def test_the_tutorial_trains_one_model_with_four_members(tmp_path, shell):
     output = run_shell(block(page, "train"), tmp_path, shell)
     *_, command, unrehearsed = output.splitlines()
     assert command.endswith(b"--samples 2000 --rounds 5")
-    assert unrehearsed.startswith(b'not rehearsed: data.mode = "assigned"')
-    assert b"all members share, add --samples 2000" in output
+    assert unrehearsed.startswith(b"not rehearsed: CometBFT")
     assert b"warning" not in output
     logs = b"".join(path.read_bytes() for path in tmp_path.glob("runs/*/peers/*/trainer.log"))
     accuracies = re.findall(rb"accuracy (\d\.\d+)", logs)

@@ -212,6 +212,27 @@ def test_a_long_job_is_measured_planned_and_rehearsed_briefly(up):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_children")
+@pytest.mark.parametrize(
+    ("argument", "option", "printed"),
+    [
+        ("", "", "--samples 1000"),
+        (", private=True", "", "--private"),
+        ("", "--private", "--private"),
+    ],
+)
+def test_the_rehearsal_has_the_defences_of_the_printed_command(up, argument, option, printed):
+    script = LOOP.replace("model, optimizer)", f"model, optimizer{argument})")
+    code, result, err = up(
+        script + "print(file=open('ends', 'a'))", f"--peers 1 --rounds 1 {option} -- 9"
+    )
+    assert code == 0, err
+    assert printed in result["init_command"]
+    assert load_run(Path("run/run.toml")).data.samples == 1000 * ("--samples" in printed)
+    assert Path("ends").read_text() == "\n"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("warm_children")
 def test_timing_a_script_takes_no_more_steps_than_its_job(up):
     limit = "    assert swarm.inner_step + swarm.batch_index < 24\n"
     code, result, err = up(LOOP + limit, "--steps 24 --peers 1 -- 99")
@@ -249,7 +270,7 @@ def test_alpha_without_labels_gives_only_the_hint(up):
 @pytest.mark.parametrize(
     ("before", "in_loop", "remedy"),
     [
-        ("if os.path.exists('saved'): model.weight.data.mul_(2)\nopen('saved', 'w')", "", "{out}"),
+        ("if os.path.exists('saved'): model.weight.data.mul_(2)", "open('saved', 'w')", "{out}"),
         ("", "optimizer.param_groups[0]['lr'] *= 0.9", "swarm.run.training"),
     ],
     ids=["resumes", "fixed schedule"],
@@ -268,7 +289,7 @@ def test_a_missing_metric_is_reported_before_the_second_run(up):
     script = LOOP.replace("swarm.on_round", "")
     code, _, err = up(script, "--peers 1 --rounds 1 --alone -- 99")
     assert code == 0, err
-    assert err[: err.index(NO_METRIC)].count("starting train.py") == 1
+    assert err[: err.index(NO_METRIC)].count("starting train.py as") == 1
 
 
 @pytest.mark.slow
@@ -314,5 +335,5 @@ def test_the_parts_of_a_loader_hold_each_sample_once(alpha):
     loader = DataLoader(TensorDataset(torch.arange(90), torch.arange(90) % 9))
     members = [Rehearsal(Path(), "", (index, 3), alpha, 0, None) for index in range(3)]
     with raises(ConfigError, "cannot-split"):
-        members[0].check_split()
+        members[0].on_batch()
     assert sorted(int(x) for one in members for x, _ in one.own_data(loader)) == [*range(90)]

@@ -88,7 +88,9 @@ def up_script(
         from torchbft.verify.run import verify
     if options.attack:
         check_attack(plan, options.attack)
-    data = Data(samples=options.samples) if options.samples else Data(mode="private")
+    if job is not None:
+        job.plan(plan, plan.peers)  # rejects conflicting options before the script runs
+    data = _data(options, plan, script)
     real = RealRun(plan) if job is None else _planned(job, plan, script, data)
     plan = _shortened(real)
     comparison = Comparison(create_script_run(plan, data), script)
@@ -108,6 +110,13 @@ def up_script(
         result, as_json=options.as_json, text="\n".join(_lines(result, summary, comparison))
     )
     return ExitCode.CHECK_FAILED if main.status == "stopped" else outcome_exit_code(result)
+
+
+def _data(options: ScriptOptions, plan: SwarmPlan, script: Script) -> Data:
+    """Return the real run's data. The rehearsal has the same, since the defences depend on it."""
+    if options.samples:
+        return Data(samples=options.samples)
+    return Data(mode="private") if options.private else probe.data_of(plan, script)
 
 
 def _compare(
@@ -144,7 +153,7 @@ def _summarize(
         job = replace(job, steps=advised.steps, parameters=advised.parameters)
         job = replace(job, step_seconds=advised.step_seconds, optimizer=advised.optimizer)
         real = replace(_with_plan(job, real.settings), is_advised=True)
-    samples = 0 if options.private else options.samples or _shared_samples(comparison.script, main)
+    samples = main.local.run.data.samples
     settings = replace(real.settings, local=main.local.plan.local)
     real = replace(real, settings=settings, samples=samples)
     if real.plan is not None and not samples:
@@ -173,7 +182,6 @@ def _free_job(context: typer.Context, options: ScriptOptions) -> JobOptions:
 
 def _planned(job: JobOptions, plan: SwarmPlan, script: Script, data: Data) -> RealRun:
     """Measure what the job lacks, and plan it."""
-    job.plan(plan, plan.peers)  # rejects conflicting options before the script runs
     if not (job.is_known and job.optimizer) and job.steps >= probe.ROUNDS:
         step = probe.measure_script(plan, script, data, job.steps)
         parameters = job.parameters or step.parameters
@@ -247,12 +255,6 @@ def _check_options(context: typer.Context, options: ScriptOptions, plan: SwarmPl
             raise ConfigError(what, code="conflicting-options", hint=hint)
 
 
-def _shared_samples(script: Script, run: ScriptRun) -> int:
-    """Return the size of the dataset if the script is written for a shared one, or else 0."""
-    first = run.results[0]
-    return 0 if first.is_private or script.has_own_data else first.samples
-
-
 def _notes(comparison: Comparison, curves: Curves, *, is_shared: bool) -> Iterator[str]:
     script = comparison.script
     runs = comparison.runs
@@ -274,11 +276,8 @@ def _notes(comparison: Comparison, curves: Curves, *, is_shared: bool) -> Iterat
         )
     if first.is_private == is_shared:
         yield f"for the real run, remove private={is_shared} from torchbft.join"
-    if is_shared and runs[TOGETHER].local.run.data.mode == "private":
-        yield (
-            "this rehearsal had the defences for private data; to rehearse those for a dataset"
-            f" that all members share, add --samples {first.samples}"
-        )
+    if is_shared:
+        yield "all members had the same dataset. If each will have its own, add --private"
     if not curves.keys() - {"training loss"}:
         yield "to compare models, return a held-out metric from swarm.on_round"
     yield from _left_out_notes(script, runs[TOGETHER])

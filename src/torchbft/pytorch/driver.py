@@ -406,7 +406,7 @@ class LoopDriver:
             if cycle.ends_round(accumulate) and self.checks_step_count:
                 cycle.script.steps.end_round(cycle.position.round_batches, accumulate)
             if Rehearsal.active is not None:
-                Rehearsal.active.check_split()
+                Rehearsal.active.on_batch()
             self._advance(accumulate)
         return self._open_for_step()
 

@@ -59,6 +59,7 @@ class Script:
         is_shown: Whether the first member's output is printed. Otherwise only its progress is.
         first_index: The ``{index}`` of the run's first member. A later one may run alone.
         measures_sites: Whether each member tunes its model afterwards, and gives ``SiteFacts``.
+        stops_at_data: As in ``Rehearsal``.
     """
 
     path: Path
@@ -69,6 +70,7 @@ class Script:
     is_shown: bool = True
     first_index: int = 0
     measures_sites: bool = False
+    stops_at_data: bool = False
 
     @property
     def has_own_data(self) -> bool:
@@ -112,7 +114,9 @@ class _RunningScript:
         self._output = sys.stdout if script.uses_stdout else sys.stderr
         site = script.first_index + index
         part = (site, script.parts) if script.parts else None
-        order = ScriptOrder(recipe_of(local), name, part, script.measures_sites)
+        order = ScriptOrder(
+            recipe_of(local), name, part, script.measures_sites, script.stops_at_data
+        )
         python = [sys.executable, "-P", "-m", "torchbft.local.scripts.member"]
         run_file = local.plan.out / "run.toml"
         arguments = script.arguments_of(site, name, run_file)

@@ -49,6 +49,7 @@ class ScriptOrder(msgspec.Struct, frozen=True):
     name: PeerId
     part: tuple[int, int] | None
     measures_site: bool = False
+    stops_at_data: bool = False
 
 
 class OptionError(msgspec.Struct, frozen=True):
@@ -105,6 +106,7 @@ def main(encoded_order: str, script: str, *arguments: str) -> int:
     run_file = plan.out / "run.toml"
     outputs = output_directory(run_file, order.name)
     own = Rehearsal(run_file, order.name, order.part, plan.alpha, plan.seed, hook, outputs)
+    own.stops_at_data = order.stops_at_data
     Rehearsal.active = own
     folder = local.peer_directory(order.name)
     own.on_model = lambda model: _publish(folder / FOOTPRINT_FILE, Footprint.of(model))

@@ -1,7 +1,8 @@
-"""Run a few of a script's steps alone, to measure what the planner needs."""
+"""Run the beginning of a script alone, to learn what its run file needs."""
 
 from __future__ import annotations
 
+import shutil
 from dataclasses import replace
 
 from torchbft.local.scripts.comparison import plain_training, run_as
@@ -14,6 +15,23 @@ from torchbft.primitives.runspec import Data
 PREFIX = "timing"
 ROUNDS, INNER_STEPS = 3, 10
 """The first round compiles and warms up, so it is not timed."""
+
+
+def data_of(plan: SwarmPlan, script: Script) -> Data:
+    """Return assigned data if the script is written for a dataset that all members share.
+
+    Raises:
+        ConfigError: The directory has a run already, or the script fails.
+    """
+    private = Data(mode="private")
+    if script.has_own_data:
+        return private
+    check_directory(plan)
+    alone = replace(plain_training(plan), out=plan.out / new_run_directory("data").name)
+    script = replace(script, is_shown=False, stops_at_data=True)
+    [shown] = run_as(create_script_run(alone, private), script, "to see its data").results
+    shutil.rmtree(alone.out)
+    return Data(samples=shown.samples) if shown.samples and not shown.is_private else private
 
 
 def measure_script(plan: SwarmPlan, script: Script, data: Data, steps: int) -> StepCost:

@@ -42,6 +42,7 @@ class Rehearsal:
         alpha: The Dirichlet concentration of the split, or 0 for a uniform one.
         hook: Makes the member attack.
         output_directory: For a framework's checkpoints, which members must not write to one place.
+        stops_at_data: The script exits once it has shown its data, or at its first batch.
         on_model: Gets the model with which the script joins.
         position: Describes how far the member's round has got, once it has joined.
         has_joined: Whether the script has called ``join``.
@@ -68,6 +69,7 @@ class Rehearsal:
     seed: int
     hook: TrainerHook | None
     output_directory: Path = Path()
+    stops_at_data: bool = False
     on_model: Callable[[nn.Module], object] = id
     position: Callable[[], str] = str
     has_joined: bool = False
@@ -106,6 +108,8 @@ class Rehearsal:
         """Return the member's part of a dataset or a DataLoader. Raises ConfigError."""
         if is_map_style(source):
             self.samples = len(source)
+        if self.stops_at_data:
+            raise SystemExit
         if self.part is None:
             return source
         if is_map_style(source):
@@ -118,8 +122,10 @@ class Rehearsal:
         # Without drop_last, a part could end with a batch of one sample, which BatchNorm rejects.
         return DataLoader(own, size, True, drop_last=len(own) > size, **loader_options(source))
 
-    def check_split(self) -> None:
+    def on_batch(self) -> None:
         """Raise ConfigError if the script trains on data that should have been split."""
+        if self.stops_at_data:
+            raise SystemExit
         if self.part is not None and not self.has_split:
             what = "cannot split the data, because the loop reads it by itself"
             hint = f"use swarm.batch_sampler, or {_OWN_DATA}"
