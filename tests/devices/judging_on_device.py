@@ -1,6 +1,7 @@
 """A judge on an accelerator gets the CPU's scores, and moves payloads instead of gradients."""
 
 import copy
+import math
 from dataclasses import replace
 
 import numpy as np
@@ -67,7 +68,7 @@ def test_the_device_decodes_updates_as_the_host_does(device, probes, codec):
         np.testing.assert_allclose(on_device, on_host, rtol=1e-3, atol=1e-6)
 
 
-def traffic_of(device, probes, codec, questions, with_teacher=False):
+def traffic_of(device, probes, codec, questions, with_teacher=False, blank_loss=-math.inf):
     """Return the bytes per parameter to the host and to the device, for each question."""
     model, run, candidates = random_round(codec, 512)
     teacher = copy.deepcopy(model).requires_grad_(False).to(device)
@@ -79,6 +80,7 @@ def traffic_of(device, probes, codec, questions, with_teacher=False):
     loss = distilling if with_teacher else loss_of
     judge = UpdateJudge(run, model.to(device), loss, Feed(DATA, 8), {}, member=member)
     judge.memory.check = lambda *_: (False, {})  # an alarm would repeat the check
+    judge.fit_watch._blank = blank_loss
     candidate, _ = candidates.step()
     size = candidate.layout.parameter_count
     found = []
@@ -91,10 +93,13 @@ def traffic_of(device, probes, codec, questions, with_teacher=False):
 
 
 @pytest.mark.parametrize(("codec", "payload_bytes"), [("compact", 1.0), (TWO_BITS, 0.25)])
-def test_a_check_uploads_two_models_and_the_payloads(device, probes, codec, payload_bytes):
-    ((to_host, to_device),) = traffic_of(device, probes, codec, [CHECK])
+@pytest.mark.parametrize(("blank_loss", "models"), [(1e9, 2), (-math.inf, 3)])
+def test_a_check_uploads_the_payloads_two_models_and_a_blank_one_until_it_is_beaten(
+    device, probes, codec, payload_bytes, blank_loss, models
+):
+    ((to_host, to_device),) = traffic_of(device, probes, codec, [CHECK], blank_loss=blank_loss)
     assert to_host < 0.01
-    assert 8 + 4 * payload_bytes < to_device < 9 + 4 * payload_bytes
+    assert 0 < to_device - 4 * (models + payload_bytes) < 1
 
 
 @pytest.mark.parametrize("codec", ["compact", TWO_BITS])
