@@ -13,9 +13,10 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from checks import raises
 from torchbft.cli.main import main
-from torchbft.local.scripts import launcher
+from torchbft.local.scripts import launcher, probe
 from torchbft.local.scripts.launcher import Script, member_environment
 from torchbft.local.scripts.verdict import NO_METRIC
+from torchbft.local.swarm import SwarmPlan
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import load_run
 from torchbft.pytorch.loading.rehearsal import Rehearsal
@@ -249,6 +250,17 @@ def test_the_trainer_and_lightning_share_a_split_dataset_and_no_checkpoint_and_t
     assert (code, result and result["rounds_counted"]) == (0, 2), err
     assert all(site["tuned"] < site["together"] for site in result["sites"]["sites"]), result
     assert {path.parent.name for path in Path("run/outputs").glob("*/*")} == {"peer-1", "peer-2"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("framework", ["lightning", "hf"])
+def test_a_framework_shows_its_loader_without_training(tmp_path, monkeypatch, framework):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(subprocess, "Popen", forking_popen(warm_python(WITH_FRAMEWORKS)))
+    Path("train.py").write_text(FRAMEWORKS)
+    plan = SwarmPlan(tmp_path / "run", "script")
+    assert probe.data_of(plan, Script(Path("train.py"), [framework])).mode == "private"
+    assert not [*Path().rglob("checkpoint*")]
 
 
 @pytest.mark.slow

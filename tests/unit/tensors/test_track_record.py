@@ -195,3 +195,18 @@ def test_extreme_updates_leave_a_state_that_loads(tmp_path):
     state, _ = play(start(), rows)
     (tmp_path / "state").write_bytes(b"".join(state.encode_chunks()))
     assert AgreedState.load(tmp_path / "state").root() == state.root()
+
+
+def test_an_attacker_frames_nobody_while_a_member_is_absent():
+    honest, victim = agreeing(1)[0], -agreeing(1)[0]
+    rows = torch.stack([victim, honest, honest])
+    assert opposed_members(recorded(rows)) == []
+    assert opposed_members(recorded(rows, f=0)) == names(1)
+
+
+def test_a_member_returns_without_new_evidence_and_not_with_it():
+    quiet = records = recorded(reversed_last(agreeing(4)))
+    for seed in range(26):
+        quiet = recorded(torch.eye(4), quiet)
+        records = recorded(reversed_last(agreeing(4, seed, noise=2.0)), records)
+    assert (opposed_members(quiet), opposed_members(records)) == ([], names(4)[-1:])

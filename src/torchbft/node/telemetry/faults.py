@@ -34,7 +34,7 @@ def likely_fault(rounds: Sequence[RoundEnded], name: str) -> LikelyFault | None:
             "hardware",
             f"an update of {name} was {max(sizes):.2g} times as large as the others'. The likely"
             " cause is faulty hardware, or a loss that diverges. It should test its device with"
-            " torchbft doctor --device, and check its learning rate",
+            " torchbft doctor --device, and check its learning rate and the sign of its loss",
         )
     if _values(own, name, "edited"):
         return LikelyFault(
@@ -55,9 +55,10 @@ def likely_fault(rounds: Sequence[RoundEnded], name: str) -> LikelyFault | None:
         return LikelyFault(
             "labels",
             f"{name} reports that the agreed model is worse on its data than a blank one, while"
-            " most others find it better. The likely cause is its labels. It should check that they"
-            " belong to their inputs and mean the same as the others', and then its preprocessing."
-            " If both are right, it may be the victim of an attack, so do not remove it for this",
+            " most others find it better. The likely cause is its labels, unless its classes are"
+            " rare and this ends within a few rounds. It should check that they belong to their"
+            " inputs and mean the same as the others', and then its preprocessing. If both are"
+            " right, it may be the victim of an attack, so do not remove it for this",
         )
     for alike in ([x for x in sizes if x > 1], [x for x in sizes if x < 1]):
         if len(alike) >= USUALLY:
@@ -67,7 +68,8 @@ def likely_fault(rounds: Sequence[RoundEnded], name: str) -> LikelyFault | None:
             "opposed",
             f"the updates of {name} have opposed the others' while those agreed: its standing is"
             f" {standings[-1]:.2f}, where 1 is like them and -1 is reversed. It should check the"
-            " sign of its loss and its labels. Otherwise it attacks, or its data conflicts",
+            " sign of its loss, its labels and its learning rate. Otherwise it attacks, or its data"
+            " conflicts",
         )
     return None
 
@@ -92,7 +94,8 @@ def _describe_size(name: str, size: float) -> str:
         return (
             f"the updates of {name} are {size:.3g} times as large as the others'. The likely cause"
             " is a learning rate that is too high, unless only its data has much left to learn. It"
-            " should compare its learning rate, schedule and optimizer with theirs"
+            " should compare its learning rate, schedule and optimizer with theirs, and check the"
+            " sign of its loss"
         )
     return (
         f"the updates of {name} are {1 / size:.3g} times smaller than the others'. The likely cause"

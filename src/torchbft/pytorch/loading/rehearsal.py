@@ -108,7 +108,7 @@ class Rehearsal:
         """Return the member's part of a dataset or a DataLoader. Raises ConfigError."""
         if is_map_style(source):
             self.samples = len(source)
-        if self.stops_at_data:
+        if self.stops_at_data and self.has_joined:  # a callback shows its data before and after
             raise SystemExit
         if self.part is None:
             return source

@@ -34,8 +34,9 @@ from torchbft.tensors.files.state_file import MAX_RECORDED, MemberRecord
 PRIOR = 0.01
 """Keeps rounds in which the others hardly agree from deciding a standing."""
 OPPOSED = -0.25
-FADING = 0.9
-"""What a round leaves of a negative record."""
+FADING = 0.9, 0.95
+"""What a round leaves of a negative record's two sums. Without new evidence, a standing of −1 is no
+longer opposed after at most 26 rounds."""
 EARNED = 0.05
 """What a round in good standing adds to both sums. Given time, an attacker can harm an honest site
 until its updates oppose the others'. So later rounds need ever stronger evidence."""
@@ -52,6 +53,11 @@ MIN_MEMBERS = 3
 def standing(record: MemberRecord) -> float:
     """Return how a member's updates have agreed with the others'."""
     return record.support / (record.weight + PRIOR)
+
+
+def rounded_standings(records: Sequence[MemberRecord]) -> dict[str, float]:
+    """Return each member's standing, as the views show it."""
+    return {record.name: round(standing(record), 2) for record in records}
 
 
 def opposed_members(records: Sequence[MemberRecord]) -> list[str]:
@@ -93,7 +99,10 @@ def next_records(
             names, _directions(cosines_NN, rank), _sizes(norms_N, steps_N, rank), strict=True
         )
         for name, (agreement, cosine), size in measured:
-            found[name] = _with_size(_with_direction(found[name], agreement, cosine), size)
+            # With fewer updates, the others include no honest pair, and attackers choose w.
+            if len(rows) >= 2 * f + 2:
+                found[name] = _with_direction(found[name], agreement, cosine)
+            found[name] = _with_size(found[name], size)
     # Members come and go in a public run. An absent one must not lose a bad record first.
     kept = sorted(found.values(), key=lambda x: (x.name not in authors, standing(x), x.name))
     return tuple(sorted(kept[:MAX_CONTRIBUTORS], key=lambda record: record.name))
@@ -147,9 +156,9 @@ def _sizes(norms_N: Float64s, steps_N: Float64s, rank: int) -> list[float]:
 
 
 def _with_direction(record: MemberRecord, agreement: float, cosine: float) -> MemberRecord:
-    kept = FADING if record.support < 0 else 1.0
-    support = kept * record.support + agreement * cosine
-    weight = kept * record.weight + agreement * agreement
+    kept_support, kept_weight = FADING if record.support < 0 else (1.0, 1.0)
+    support = kept_support * record.support + agreement * cosine
+    weight = kept_weight * record.weight + agreement * agreement
     if support >= OPPOSED * (weight + PRIOR):
         support += EARNED
         weight += EARNED

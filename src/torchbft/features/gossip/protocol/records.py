@@ -8,6 +8,8 @@ Shape suffixes: D parameter values, N the member and its neighbours, S the sampl
 
 from __future__ import annotations
 
+from random import Random
+
 import numpy as np
 from torch import Tensor
 
@@ -35,8 +37,8 @@ class NeighbourRecords:
         self._replica = replica
         self._records: tuple[MemberRecord, ...] = ()
         size = len(replica.public_D)
-        random = np.random.default_rng(int.from_bytes(sha256("gossip/records", secret)))
-        self._places_S = np.sort(random.choice(size, min(size, SAMPLE), replace=False))
+        random = Random(sha256("gossip/records", secret))
+        self._places_S = np.array(sorted(random.sample(range(size), min(size, SAMPLE))), np.int64)
         self._centre_S = None if replica.state.round else self._sample(replica.public_D)
         """Known from the end of a round until the next one's first consensus step."""
 
