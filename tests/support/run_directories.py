@@ -6,7 +6,8 @@ fixtures write the real logs, payloads and checkpoints of a simulated run.
 
 import math
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -46,6 +47,7 @@ from torchbft.protocols.round.roles import interface
 from torchbft.sim.runtime.cluster import Cluster, Records
 from torchbft.sim.runtime.network import Network, NetworkConditions
 from torchbft.storage.checkpoints import CheckpointStore
+from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.wal import AppendLog
 from torchbft.tensors.advance import advance
 from torchbft.tensors.files.state_file import START_FILE
@@ -136,6 +138,19 @@ def write_peer(run_dir: Path, peer: str, records: list[Record]) -> Path:
         writer.write(record)
     writer.close()
     return directory / "trace.jsonl"
+
+
+@pytest.fixture
+def keep_running() -> Iterator[Callable[..., None]]:
+    """``keep_running(run_dir, *peers)`` holds their locks, as their nodes would."""
+    with ExitStack() as stack:
+
+        def hold(run_dir: Path, *peers: str) -> None:
+            for peer in peers:
+                (directory := run_dir / "peers" / peer).mkdir(parents=True, exist_ok=True)
+                stack.enter_context(DirectoryLock(directory))
+
+        yield hold
 
 
 def peer_records(peer: str, rounds: int, *, void: frozenset[int] = frozenset()) -> list[Record]:

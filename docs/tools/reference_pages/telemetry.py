@@ -10,6 +10,7 @@ from reference_pages.formatting import markdown, table
 from torchbft.net.metering import Meter
 from torchbft.node.telemetry.health import Health, HealthAnswer
 from torchbft.node.telemetry.prometheus import NodeCollector
+from torchbft.node.telemetry.run_state import RunState
 from torchbft.node.telemetry.status import PeerStatus
 from torchbft.primitives.telemetry import TraceRecord
 
@@ -54,7 +55,7 @@ def status_keys() -> Iterator[str]:
 def metrics() -> Iterator[str]:
     """Generate the metrics that a node's collector yields."""
     answer = HealthAnswer("unknown", "")
-    collector = NodeCollector(Meter(), lambda: Health(answer, answer))
+    collector = NodeCollector(Meter(), lambda: Health(RunState("running"), answer, answer))
     rows = []
     for family in collector.collect():
         name = f"{family.name}_total" if family.type == "counter" else family.name

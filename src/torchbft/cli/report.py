@@ -55,11 +55,12 @@ def report(
         page.unlink(missing_ok=True)
     page.write_text(render(view, verdict), encoding="utf-8")
     print_status(f"wrote {page}")
+    health = health_of(view, verdict)
     view = view.with_verdict(verdict)
     compression = asdict(compression_stats(view))
     data = {
         "page": str(page),
-        "health": health_of(view),
+        "health": health,
         "ledger_verified": verdict.ok if verdict else None,
         "ordering": consensus_stats(view, verdict),
         **compression,

@@ -27,6 +27,7 @@ from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.protocols.abstentions import describe_abstention
 from torchbft.report.accusations import has_claim_of_proof, ledger_accusations, unverified_reports
 from torchbft.report.consensus_stats import consensus_stats
+from torchbft.report.contributions import contributions
 from torchbft.report.health import health_of
 from torchbft.report.metrics import latest_metrics
 from torchbft.report.run_view import LEDGER, UNSIGNED, PeerView, RunView, load_run_view
@@ -165,8 +166,10 @@ def status_data(view: RunView, now: float, verdict: Verdict | None = None) -> di
     phase, waiting_for, deadline = view.current_phase()
     last_round = view.agreed(view.last_round)
     metrics = latest_metrics(view)
+    health = health_of(view, verdict)
     unsigned = {
-        "health": health_of(view),
+        "health": health,
+        "contributions": contributions(view, health),
         "phase": phase,
         "waiting_for": waiting_for,
         "seconds_left": None if deadline is None else max(0.0, deadline - now),

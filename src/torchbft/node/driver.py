@@ -63,6 +63,7 @@ from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.telemetry import INTERRUPTED
 from torchbft.primitives.trusted_head import TrustedHead
 from torchbft.protocols import peer as peers
 from torchbft.protocols.round.roles import interface as rounds
@@ -269,7 +270,7 @@ class PeerHost:
         loop = asyncio.get_running_loop()
         self._model.resume()  # first, since a replay would stall the connections
         await self._shell.connect(node.control, self._member)
-        loop.add_signal_handler(signal.SIGTERM, self._lifecycle.stop, "received SIGTERM")
+        loop.add_signal_handler(signal.SIGTERM, self._lifecycle.stop, INTERRUPTED)
         loop.add_signal_handler(ADMIN_SIGNAL, self._on_admin_signal)
         await self._shell.serve_metrics()
         self._trainer.listen(self._on_trainer)

@@ -16,7 +16,7 @@ from torchbft.node.fit_reports import announce_fit
 from torchbft.node.lifecycle import NodeLifecycle
 from torchbft.node.model_service import ModelService
 from torchbft.node.start_agreement import StartAgreement
-from torchbft.node.telemetry.events import NodeStarted, UpdateStored
+from torchbft.node.telemetry.events import NodeStarted, StatusChanged, UpdateStored
 from torchbft.node.trainer_port import TrainingAssignment
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import Round
@@ -133,6 +133,7 @@ class TrainerSession:
             self._port.disconnected()
             node.jobs.close()
             self._lock.allow_takeover()
+            node.emit(StatusChanged({"has_lost_script": True}, urgent=True))
             if not lifecycle.is_over:
                 node.notice(
                     "the trainer has exited; the node continues without it", logging.WARNING

@@ -99,6 +99,8 @@ class PhaseTimed(Record, frozen=True, tag="phase"):
     - ``aggregate``: the new state is computed and saved. With screening, the first candidate.
     - ``judge``: the ledger closes the screening. Only if this peer was asked to judge.
     - ``root``: a quorum has signed the new root.
+
+    A round in which the run stalled has only ``train``, and ``stalled`` for the rest.
     """
 
     round: int
@@ -194,7 +196,7 @@ class RoundEnded(Record, frozen=True, tag="round"):
     """The ``train`` phase. None if this peer did not train, or missed part of the round."""
     consensus_seconds: float | None = None
     """All phases except ``train`` and ``wait``, including ``judge``, which the views show apart.
-    None if this peer started in the middle of the round or copied its result.
+    None if this peer started in the middle of the round or copied its result, or if it stalled.
     """
     threshold: Threshold | None = None
     """The number of ``validators``, their total ``power``, ``validator_f``, the ``contributors``
@@ -216,6 +218,8 @@ class RoundEnded(Record, frozen=True, tag="round"):
     """Those of ``refusals`` that this peer had a connection to. None if the writer did not know."""
     symptoms: tuple[Symptom, ...] = ()
     """What the track record finds wrong after this round. Empty unless this peer applied it."""
+    track_records: dict[str, Annotated[float, msgspec.Meta(ge=-1e30, le=1e30)]] = {}
+    """Each member's standing in it: about 1 if nothing speaks against it, and -1 if reversed."""
     fits: dict[str, Fit] = {}
     """What each judge reported about the model from which the round started."""
 
@@ -334,6 +338,8 @@ class Notice(Record, frozen=True, tag="notice"):
 
 NOT_JOINED = "not-joined-yet"
 """The reason for an absence between a member's admission by vote and its first accepted update."""
+INTERRUPTED = "it was interrupted"
+"""``RunEnded.reason`` after SIGTERM, which is also how Ctrl-C and ``leave`` reach a node."""
 SEAT_ENDED = "this member's seat has ended"
 """``RunEnded.reason`` of a member that gave up its seat, or lost it without a vote."""
 VOTED_OUT = "this member left the run by the members' votes"

@@ -14,6 +14,8 @@ NOBODY = "nobody"
 NAMED_MEMBERS = 6
 NOTABLE_SHARE = 0.5
 """The default rule leaves out f honest updates in every round, so fewer rounds are only noise."""
+NOTABLE_MISSED_SHARE = 0.2
+"""An honest member is sometimes late, or dropped by screening."""
 
 
 def payoff(view: RunView, rehearsal: RehearsalSummary | None) -> HealthAnswer:
@@ -54,7 +56,8 @@ class LeftOut:
     @property
     def is_notable(self) -> bool:
         """Whether that is more than the rule does to every member."""
-        return bool(self.missing or self.dropped) or self.count > NOTABLE_SHARE * self.rounds
+        is_often_missed = self.missing + self.dropped > NOTABLE_MISSED_SHARE * self.rounds
+        return is_often_missed or self.count > NOTABLE_SHARE * self.rounds
 
     def __str__(self) -> str:
         causes = {
@@ -120,3 +123,4 @@ def _time_parts(view: RunView) -> Iterator[tuple[str, float]]:
     yield "waiting for others", sum(cost.wait for cost in costs)
     yield "judging", sum(cost.judging for cost in costs)
     yield view.overhead_label, sum(cost.consensus or 0.0 for cost in costs)
+    yield "stalled", sum(cost.phases.get("stalled", 0.0) for cost in view.costs())

@@ -13,9 +13,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
 
-WIDTH, HEIGHT = 720, 300
-LEFT, RIGHT, TOP, BOTTOM = 66, 14, 12, 44
-DOTS_LEFT, DOTS_LABEL = 170, 18
+WIDTH, HEIGHT = 480, 230
+LEFT, RIGHT, TOP, BOTTOM = 70, 14, 12, 42
+DOTS_LEFT, DOTS_LABEL = 140, 14
 """A dot plot's room for the names of its rows, in pixels and in characters."""
 MAX_BARS = 120
 """Longer runs are drawn as averages of adjacent rounds, so that a bar stays at least 4 px wide."""
@@ -151,7 +151,7 @@ def dot_chart(
     x = Scale(ticks[0], ticks[-1], DOTS_LEFT, WIDTH - 2 * RIGHT)
     y = Scale(0, len(rows), TOP, HEIGHT - BOTTOM)
     body = [_text((x.start + x.end) / 2, HEIGHT - 4, "middle", x_label)]
-    body += [_text(x(tick), HEIGHT - BOTTOM + 18, "middle", f"{tick:.4g}") for tick in ticks]
+    body += [_text(x(tick), HEIGHT - BOTTOM + 18, "middle", _tick(tick)) for tick in ticks]
     for place, name in enumerate(rows):
         label = name if len(name) <= DOTS_LABEL else f"…{name[1 - DOTS_LABEL :]}"
         body.append(_text(DOTS_LEFT - 12, y(place + 0.5) + 5, "end", label))
@@ -165,6 +165,19 @@ def dot_chart(
             f"<title>{escape(kinds[kind])}: {value:.4g}</title></circle>"
         )
     return _figure(title, "".join(body)) + _legend(kinds, "bar")
+
+
+def _tick(value: float) -> str:
+    """Format a tick.
+
+    Example:
+        >>> [_tick(value) for value in (0.25, 2500.0, 10000.0, 2.5e6)]
+        ['0.25', '2500', '10k', '2.5M']
+    """
+    for unit, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
+        if max(unit, 1e4) <= abs(value) < 1e12:
+            return f"{value / unit:.4g}{letter}"
+    return f"{value:.4g}"
 
 
 def _text(x: float, y: float, anchor: str, text: str) -> str:
@@ -206,8 +219,8 @@ def _axes(x: Scale, y: Scale, y_ticks: list[float], y_label: str) -> str:
         at = y(tick)
         parts.append(f'<line class="grid" x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{at:.1f}"'
                      f' y2="{at:.1f}"/><text class="tick" x="{LEFT - 7}" y="{at + 5:.1f}"'
-                     f' text-anchor="end">{tick:.4g}</text>')  # fmt: skip
-    integers = [t for t in nice_ticks(x.low, x.high, 8) if t == int(t) and x.low <= t <= x.high]
+                     f' text-anchor="end">{_tick(tick)}</text>')  # fmt: skip
+    integers = [t for t in nice_ticks(x.low, x.high) if t == int(t) and x.low <= t <= x.high]
     parts += [
         f'<text class="tick" x="{x(tick):.1f}" y="{HEIGHT - BOTTOM + 18}"'
         f' text-anchor="middle">{int(tick)}</text>'

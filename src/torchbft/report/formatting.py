@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import groupby
 
 from torchbft.primitives.evidence import ContributionOutcome as Outcome
 from torchbft.primitives.telemetry import NOT_JOINED
@@ -73,6 +75,12 @@ def legend(matrix: Matrix) -> list[CellStyle]:
     """Return the styles that occur in a matrix, in legend order."""
     used = {cell_style(cell) for row in matrix.values() for cell in row.values()}
     return [style for style in LEGEND if style in used]
+
+
+def outcome_strip(cells: Mapping[int, MatrixCell], rounds: range) -> list[tuple[str, int]]:
+    """Return a member's outcomes as runs of a tone and a number of rounds."""
+    tones = (cell_style(cells.get(number)).tone for number in rounds)
+    return [(tone, len([*run])) for tone, run in groupby(tones)]
 
 
 def describe_cell(cell: MatrixCell) -> str:

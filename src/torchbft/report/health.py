@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import statistics
+import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -16,55 +16,92 @@ from torchbft.node.telemetry.health import (
     RunSymptoms,
     diagnose,
 )
+from torchbft.node.telemetry.run_state import Presence, RunState, run_state
 from torchbft.primitives.shares import WINDOW
-from torchbft.primitives.telemetry import RoundEnded
-from torchbft.report.run_view import RunView, median
+from torchbft.primitives.telemetry import RoundEnded, RunEnded
+from torchbft.report.run_view import RunView, confirmed, median
 from torchbft.report.standings import standings_view
+from torchbft.verify.findings import Verdict
 from torchbft.verify.run_directory import unstarted_error
 
 
-def health_of(view: RunView) -> Health:
-    """Return the nodes' diagnosis, and what no node can report: that it is not running."""
+def health_of(view: RunView, verdict: Verdict | None = None) -> Health:
+    """Return the nodes' diagnosis, with what no node can report of itself.
+
+    It rests on the traces, so that all views agree. A verdict adds its standings and its problems.
+    """
     if view.spec is None:
         unknown = HealthAnswer("unknown", "the run file cannot be read")
-        return Health(unknown, unknown)
+        return Health(state_of(view), unknown, unknown)
+    if view.last_round < 0:
+        view = view.with_verdict(verdict)
     counted = view.rounds()
     rounds = [_with_median_judged_loss(view, ended) for ended in counted[-WINDOW:]]
     first = next((ended for ended in counted if not ended.void), None)
     peers = view.peers.values()
-    losses = {}
-    for number in _first_and_latest(rounds, (peer.evaluations for peer in peers)):
-        loss = median(peer.evaluations[number].loss for peer in peers if number in peer.evaluations)
-        if loss is not None:
-            losses[number] = loss
-    numbers = _first_and_latest(rounds, (peer.metrics for peer in peers))
-    metrics = {number: found for number in numbers if (found := _own_metrics(view, number))}
-    outages = {
-        peer.name: peer.status.relay_outage
-        for peer in peers
-        if peer.is_running and peer.status and peer.status.relay_outage
-    }
+    evaluated = defaultdict(list)
+    for evaluation in (x for peer in peers for x in peer.evaluations.values()):
+        evaluated[evaluation.round].append(evaluation.loss)
+    measured = sorted({number for peer in peers for number in peer.metrics})
+    live = {peer.name: peer.status for peer in peers if peer.is_running and peer.status}
     symptoms = RunSymptoms(
         view.spec,
         rounds,
-        losses,
-        screening_view(view),
-        standings_view(view),
-        view.end,
-        outages,
-        metrics,
+        {number: statistics.median(losses) for number, losses in evaluated.items()},
+        screening_view(view, verdict),
+        standings_view(view, verdict),
+        _end(view, verdict),
+        {name: status.relay_outage for name, status in live.items() if status.relay_outage},
+        {number: found for number in measured if (found := _own_metrics(view, number))},
         first and _with_median_judged_loss(view, first),
+        _presence(view),
+        view.threshold,
+        [name for name, status in live.items() if status.has_lost_script],
+        _damage(view, verdict),
     )
     health = diagnose(symptoms)
-    return replace(health, findings=(*_not_running(view), *health.findings))
+    if error := unstarted_error(view.run_dir, view.spec):
+        note = Finding("not-started", f"{error.what}; {error.hint}", needs_action=False)
+        return replace(health, findings=(note, *health.findings))
+    return health
 
 
-def _first_and_latest(
-    latest: Sequence[RoundEnded], measured: Iterable[Collection[int]]
-) -> list[int]:
-    """Return the first round that some peer has measured, and the latest rounds."""
-    first = min((min(numbers) for numbers in measured if numbers), default=0)
-    return [first, *(ended.round for ended in latest)]
+def state_of(view: RunView) -> RunState:
+    """Return what the run is doing, without the rest of its diagnosis."""
+    if view.spec is None:
+        return RunState("dead" if view.is_dead else "running")
+    return run_state(view.spec, view.rounds()[-WINDOW:], _end(view, None), _presence(view))
+
+
+def _end(view: RunView, verdict: Verdict | None) -> RunEnded | None:
+    """A run has not stopped while a node waits for the others. It may finish without traces."""
+    if view.end is None and verdict is not None and verdict.finished:
+        return RunEnded(at=0.0, status="finished")
+    is_waiting = any(peer.is_running and not peer.ended for peer in view.peers.values())
+    return None if is_waiting and view.end and view.end.status == "stopped" else view.end
+
+
+def _presence(view: RunView) -> Presence:
+    peers = view.peers.values()
+    live = [peer for peer in peers if peer.is_running and not peer.ended]
+    down = {peer.name for peer in peers if peer.is_dead}
+    connected = {name for peer in live if peer.status for name in peer.status.connected}
+    ends = (peer.rounds[max(peer.rounds)].at for peer in live if peer.rounds)
+    return Presence(
+        time.time(),
+        {*connected, *(peer.name for peer in live)} - down,
+        down,
+        max((*ends, *(peer.locked_at for peer in live)), default=0.0),
+        confirmed(view, lambda status: status.contacts) or (),
+        view.current_phase()[1],
+    )
+
+
+def _damage(view: RunView, verdict: Verdict | None) -> str:
+    has_begun = any(peer.blocks for peer in view.peers.values())
+    problems = verdict.problems if verdict and (has_begun or verdict.checked.get("blocks")) else ()
+    found = (*(f"{x.where}: {x.what}" for x in problems), *(x.damage for x in view.peers.values()))
+    return next(filter(None, found), "")
 
 
 def _with_median_judged_loss(view: RunView, ended: RoundEnded) -> RoundEnded:
@@ -80,12 +117,3 @@ def _own_metrics(view: RunView, number: int) -> dict[str, float]:
         for name, value in own.items():
             found[name].append(value)
     return {name: statistics.median(values) for name, values in found.items()}
-
-
-def _not_running(view: RunView) -> Iterator[Finding]:
-    if view.spec and (error := unstarted_error(view.run_dir, view.spec)):
-        yield Finding("not-started", f"{error.what}; {error.hint}", needs_action=False)
-    for name, peer in view.peers.items():
-        if peer.is_dead and not view.end:
-            text = f"the node of {name} is not running: it was killed. Start its script again"
-            yield Finding("not-running", text, name)

@@ -28,6 +28,7 @@ from torchbft.report.accusations import ledger_accusations, unverified_reports
 from torchbft.report.chart import Series, line_chart, stacked_bars
 from torchbft.report.compression import compression_stats
 from torchbft.report.consensus_stats import consensus_stats
+from torchbft.report.contributions import contributions
 from torchbft.report.health import health_of
 from torchbft.report.metrics import metric_charts, metrics_table
 from torchbft.report.rehearsal import load_rehearsal
@@ -58,6 +59,7 @@ def render(
         >>> render(RunView(Path("empty-run"), peers={})).splitlines()[0]
         '<!doctype html>'
     """
+    health = health_of(view, verdict)
     last_traced, view = view.last_round, view.with_verdict(verdict)
     matrix, costs = view.matrix(), view.costs()
     latest = [peer.last_evaluation for peer in view.peers.values() if peer.last_evaluation]
@@ -68,13 +70,16 @@ def render(
     training_charts = _training_charts(view)
     by_site = metric_charts(view)
     rollouts = rollout_charts(view, verdict)
-    headline = (rehearsal.charts() if rehearsal else []) or training_charts or by_site
+    headline = (rehearsal.charts() if rehearsal else []) or _own_first(
+        view, training_charts, by_site
+    )
     page = _environment().get_template(template)
     return page.render(
         extra,
         view=view,
         verdict=verdict,
-        health=health_of(view),
+        health=health,
+        contributions=contributions(view, health),
         rehearsal=rehearsal,
         payoff=answers.payoff(view, rehearsal),
         left_out=left_out,
@@ -139,6 +144,8 @@ def _environment() -> Environment:
         "describe_cell": formatting.describe_cell,
         "median": median,
         "percent": wording.format_percent,
+        "plural": wording.plural,
+        "strip": formatting.outcome_strip,
         "rounds": wording.format_rounds,
         "seconds": wording.format_seconds,
         "utc": lambda at: datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%d %H:%M UTC"),
@@ -148,6 +155,12 @@ def _environment() -> Environment:
         environment.globals[kind] = Markup(text)
     environment.globals["version"] = __version__
     return environment
+
+
+def _own_first(view: RunView, training: list[Markup], by_site: list[Markup]) -> list[Markup]:
+    """Put the charts of what the script measures before those of the training loss."""
+    has_loss = any(peer.evaluations for peer in view.peers.values())
+    return training + by_site if has_loss else by_site + training
 
 
 def _training_charts(view: RunView) -> list[Markup]:
@@ -181,7 +194,7 @@ def _curves(view: RunView, metric: str, scale: float) -> list[Series]:
 
 
 def _group_label(names: list[str]) -> str:
-    return f"{len(names)} peers: {names[0]} … {names[-1]}" if len(names) > 3 else ", ".join(names)
+    return f"{len(names)} members: {names[0]} … {names[-1]}" if len(names) > 3 else ", ".join(names)
 
 
 def _gossip_charts(gossip: GossipView) -> dict[str, Markup]:

@@ -63,9 +63,11 @@ def latest_metrics(view: RunView) -> RoundMetrics | None:
 
 
 def _is_worth_showing(view: RunView, latest: RoundMetrics) -> bool:
-    """The loss and the accuracy of local members are shown elsewhere."""
+    """A local member's loss is shown elsewhere, and with it the accuracy."""
     names = {name for values in latest.sites.values() for name in values}
-    return bool(view.spec and view.spec.shares_metrics) or bool(names - {"loss", "accuracy"})
+    if any(peer.evaluations for peer in view.peers.values()):
+        names -= {"loss", "accuracy"}
+    return bool(view.spec and view.spec.shares_metrics) or bool(names)
 
 
 def _columns(view: RunView, latest: RoundMetrics) -> list[str]:

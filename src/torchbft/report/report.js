@@ -27,7 +27,7 @@
     next.focus();
   });
 })();
-// Unfold the section that a link points to, and all of them for printing.
+// Unfold the section that a link points to.
 (function () {
   function unfold() {
     const section = document.getElementById(location.hash.slice(1));
@@ -35,8 +35,5 @@
     if (details) details.open = true;
   }
   addEventListener("hashchange", unfold);
-  addEventListener("beforeprint", () => {
-    for (const details of document.querySelectorAll(".folded > details")) details.open = true;
-  });
   unfold();
 })();

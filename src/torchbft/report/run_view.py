@@ -9,16 +9,18 @@ Times and byte counts are medians over peers. None of that proves anything.
 from __future__ import annotations
 
 import statistics
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from torchbft.node.telemetry.learning import landmarks
 from torchbft.node.telemetry.status import PeerStatus, read_status
-from torchbft.primitives.errors import PreconditionError, TorchbftError
+from torchbft.primitives.errors import CorruptLogError, PreconditionError, TorchbftError
 from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.faults import FaultModel, Threshold
 from torchbft.primitives.nesting import decode_json
@@ -43,14 +45,16 @@ from torchbft.primitives.telemetry import (
     TraceRecord,
     VoteCount,
 )
+from torchbft.storage.heartbeat import read_beat
 from torchbft.storage.lock import LOCK_NAME, MARKER_NAME, is_in_use
 from torchbft.storage.metrics_file import MetricsReader
+from torchbft.storage.wal import read_log
 from torchbft.verify.findings import Verdict, VerifiedRound
 from torchbft.verify.run_directory import check_files, check_holds_run, run_folder, unstarted_error
 
 OVERHEAD_PHASES = ("encode", "commit", "reveal", "decide", "fetch", "aggregate", "root")
 """The phases that count as consensus overhead, in order."""
-PHASES = ("train", "wait", "judge", *OVERHEAD_PHASES)
+PHASES = ("train", "wait", "judge", *OVERHEAD_PHASES, "stalled")
 """``wait`` is the time until the slowest member has trained."""
 LEDGER, UNSIGNED = "ledger", "unsigned"
 """Where a statement comes from: the verified ledger, or files that their holder can forge."""
@@ -58,6 +62,7 @@ VOID = "void"
 """Outcome of a valid update in a round that did not count."""
 STALE_SECONDS = 30.0
 """A peer that has written nothing for this long is no longer counted as active."""
+LEDGER_LOGS = ("blocks.log", "chain.log")
 MAX_READ_BYTES = 256 * 1024 * 1024
 """Limit per trace and refresh. 200 rounds take about 1 MiB."""
 
@@ -112,7 +117,9 @@ class PeerView:
         last_at: Unix time of the newest record.
         phases: Seconds per phase, by round.
         views: Number of failed leaders, by height. Heights without any are omitted.
-        is_running: Whether its node is up, or None if none has run in this directory.
+        is_running: Whether its node is up and responds.
+        locked_at: Unix time at which a node last took its directory, or 0.
+        damage: What is wrong with its log of blocks, which is read once its node has exited.
     """
 
     name: str
@@ -129,12 +136,15 @@ class PeerView:
     status: PeerStatus | None = None
     gossip: dict[int, Gossiped] = field(default_factory=dict)
     metrics: dict[int, RoundMetrics] = field(default_factory=dict)
-    is_running: bool | None = None
+    is_running: bool = False
+    locked_at: float = 0.0
+    damage: str = ""
 
     @property
     def is_dead(self) -> bool:
         """Whether its node is gone without having recorded an end, as after a kill."""
-        return self.is_running is False and self.started is not None and self.ended is None
+        has_run = bool(self.locked_at or self.last_at)
+        return has_run and not self.is_running and self.ended is None
 
     @property
     def last_evaluation(self) -> Evaluated | None:
@@ -278,11 +288,15 @@ class RunView:
         first = statistics.median_high(latest) + 1 - count if latest else 0
         for peer in self.peers.values():
             peer.rounds = {number: r for number, r in peer.rounds.items() if number >= first}
-            for records in (getattr(peer, part.name) for part in fields(peer)):
-                if isinstance(records, list):
+            losses = {number: {"loss": x.loss} for number, x in peer.evaluations.items()}
+            own = {number: x.sites.get(peer.name, {}) for number, x in peer.metrics.items()}
+            kept = {"evaluations": landmarks(losses), "metrics": landmarks(own)}
+            for part in fields(peer):
+                if isinstance(records := getattr(peer, part.name), list):
                     del records[:-count]
                 for key in list(records)[:-count] if isinstance(records, dict) else ():
-                    del records[key]
+                    if key not in kept.get(part.name, ()):
+                        del records[key]
         self._agreed.clear()
 
     @property
@@ -358,11 +372,10 @@ class RunView:
 
     @property
     def votes(self) -> tuple[VoteCount, ...]:
-        """Pending membership votes, according to the peer with the greatest block height."""
+        """Pending membership votes."""
         if self.end and self.end.status == "finished":  # no vote takes effect any more
             return ()
-        statuses = [peer.status for peer in self.peers.values() if peer.status]
-        return max(statuses, key=lambda status: status.height).votes if statuses else ()
+        return confirmed(self, lambda status: status.votes) or ()
 
     @property
     def is_dead(self) -> bool:
@@ -376,7 +389,7 @@ class RunView:
             return self.end.status, (), None
         if self.is_dead:
             return "not running", (), None
-        alive = [peer for peer in self.peers.values() if not peer.is_dead]
+        alive = [peer for peer in self.peers.values() if not (peer.is_dead or peer.ended)]
         statuses = [p.status for p in alive if p.status and p.status.phase]
         if not statuses:
             return ("running" if self.last_round >= 0 else "starting"), (), None
@@ -595,6 +608,7 @@ def _round_record(verified: VerifiedRound, traced: RoundEnded | None) -> RoundEn
         screened_out=traced.screened_out if traced else None,
         train_loss=traced.train_loss if traced else None,
         judged_loss=traced.judged_loss if traced else None,
+        track_records=traced.track_records if traced else {},
     )
 
 
@@ -645,6 +659,7 @@ class RunFollower:
     def __init__(self, run_dir: Path, run: RunSpec | None = None) -> None:
         self.view, self._is_fixed = RunView(run_dir, {}, run), run is not None
         self.offsets: dict[str, int] = {}
+        self._checked: dict[Path, tuple[int, str]] = {}
         self.metrics: defaultdict[str, MetricsReader] = defaultdict(MetricsReader)
 
     def peer_directories(self) -> list[Path]:
@@ -665,14 +680,26 @@ class RunFollower:
                 continue
             name, folder = directory.name, folder or directory
             peer = view.peers.setdefault(name, PeerView(name))
-            if (directory / LOCK_NAME).is_file():  # first, since a node writes its end before that
-                peer.is_running = any(is_in_use(directory, x) for x in (LOCK_NAME, MARKER_NAME))
+            peer.is_running = _responds(directory)  # first, since a node writes its end before that
+            for lock in (directory / LOCK_NAME, directory / MARKER_NAME):
+                with suppress(OSError):
+                    peer.locked_at = max(peer.locked_at, lock.stat().st_mtime)
             for record in self.new_records(name, folder / "trace.jsonl"):
                 peer.add(record)
             peer.metrics = self.metrics[name].refresh(folder)
             peer.status = read_status(folder / "status.json") or peer.status
+            peer.damage = "" if peer.is_running else self._damage(folder)
         self._compare_run_ids()
         return view
+
+    def _damage(self, folder: Path) -> str:
+        for path in (folder / name for name in LEDGER_LOGS):
+            with suppress(OSError):
+                stamp = path.stat().st_mtime_ns
+                if self._checked.get(path, (0, ""))[0] != stamp:
+                    self._checked[path] = stamp, _log_error(path)
+                return self._checked[path][1]
+        return ""
 
     def _read_spec(self) -> None:
         view = self.view
@@ -720,19 +747,38 @@ class RunFollower:
                 continue
 
 
-def median_reported[T](
-    view: RunView,
-    part: Callable[[PeerStatus], T | None],
-    size: Callable[[T], tuple[int, ...]] = lambda _: (),
-) -> T | None:
-    """Return the median of a part of the unsigned statuses, ordered by ``size``, then by height.
+def _responds(directory: Path) -> bool:
+    """A suspended node keeps its lock, but its heartbeat stops."""
+    if not is_in_use(directory):
+        return is_in_use(directory, MARKER_NAME)
+    return (beat := read_beat(directory)) is None or beat.is_recent
 
-    A forged status can claim any height, but cannot move the size beyond those of the others.
+
+def _log_error(path: Path) -> str:
+    """Return which checksum of the blocks is wrong, if any. Only ``verify`` checks signatures."""
+    try:
+        if path.is_file():
+            deque(read_log(path, strict=False), maxlen=0)
+    except CorruptLogError as error:
+        return str(error)
+    except TorchbftError:  # it may be another user's
+        return ""
+    return ""
+
+
+def confirmed[T](view: RunView, part: Callable[[PeerStatus], T]) -> T | None:
+    """Return a part of the ledger's state that enough unsigned statuses agree on, or None.
+
+    Enough are f + 1, or most of those in the directory, so one forged file cannot choose it. While
+    some nodes run, the files of the others are out of date.
     """
-    statuses = (peer.status for peer in view.peers.values() if peer.status)
-    found = [(value, status.height) for status in statuses if (value := part(status))]
-    found.sort(key=lambda each: (size(each[0]), each[1]))
-    return found[len(found) // 2][0] if found else None
+    peers = [peer for peer in view.peers.values() if peer.is_running] or view.peers.values()
+    statuses = [peer.status for peer in peers if peer.status]
+    faults = view.faults_of(None)
+    needed = min(faults.f + 1 if faults else 1, len(statuses) // 2 + 1)
+    # A forged height can only put a value first that an honest node has too.
+    values = [part(status) for status in sorted(statuses, key=lambda status: -status.height)]
+    return next((value for value in values if values.count(value) >= needed), None)
 
 
 def load_run_view(run_dir: Path) -> RunView:

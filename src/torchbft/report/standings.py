@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from torchbft.primitives.telemetry import MemberStanding
-from torchbft.report.run_view import RunView, median_reported
+from torchbft.report.run_view import RunView, confirmed
 from torchbft.verify.findings import Verdict
 
 
 def standings_view(view: RunView, verdict: Verdict | None = None) -> dict[str, MemberStanding]:
-    """Return the standings from the verified ledger, or else from the median unsigned status."""
+    """Return the standings from the verified ledger, or else from the unsigned statuses."""
     if verdict is not None and verdict.checked.get("blocks"):
         return verdict.standings
-    return median_reported(view, lambda status: status.standings) or {}
+    return confirmed(view, lambda status: status.standings) or {}
 
 
 def describe_standings(standings: Mapping[str, MemberStanding]) -> list[str]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from itertools import groupby
 from pathlib import Path
 
@@ -19,6 +19,8 @@ from rich.text import Text
 
 from torchbft.features.credit.view import describe_unpaid
 from torchbft.features.gossip.view import gossip_line
+from torchbft.node.telemetry.health import Health
+from torchbft.node.telemetry.run_state import RunState
 from torchbft.primitives.evidence import ContributionOutcome, Fault
 from torchbft.primitives.printable import printable
 from torchbft.primitives.runspec import RunSpec
@@ -32,6 +34,7 @@ from torchbft.primitives.wording import (
 from torchbft.report.accusations import Accusation, ledger_accusations, unverified_reports
 from torchbft.report.chart import MAX_PLOTTED
 from torchbft.report.consensus_stats import consensus_stats
+from torchbft.report.contributions import Contribution, contributions
 from torchbft.report.formatting import (
     DOWN_WEIGHTED,
     CellStyle,
@@ -155,18 +158,19 @@ def render_status(
         verdict: The verified ledger. Without it, no peer is accused.
     """
     matrix = view.matrix()
+    health = health_of(view, verdict)
     faults = list(_fault_lines(view, matrix, verdict))[:MAX_FAULT_LINES]
     accused = [_accusation_line(item) for item in ledger_accusations(verdict)]
     return Group(
-        _headline(view, total or view.total_rounds, now),
-        *_health_lines(view),
+        _headline(view, health.run, total or view.total_rounds, now),
+        *_health_lines(health),
         _quorum_line(view, now),
         *(Text(printable(f"vote   {count}"), "yellow") for count in view.votes),
         *_ledger_lines(view),
         *_partial_view_lines(view),
         *(Text(printable(f"pay    {line}")) for line in describe_unpaid(view)),
         Text(""),
-        _matrix_table(view, matrix, width, ascii_only),
+        _matrix_table(view, matrix, contributions(view, health), width, ascii_only),
         _legend_line(matrix, ascii_only),
         *_metrics_lines(view),
         *([Text(""), *faults] if faults else []),
@@ -175,9 +179,11 @@ def render_status(
     )
 
 
-def _headline(view: RunView, total: int, now: float) -> Text:
+def _headline(view: RunView, run: RunState, total: int, now: float) -> Text:
     done, void, end = view.rounds_used(), view.void_rounds, view.end
     phase, waiting_for, deadline = view.current_phase()
+    if run.is_stuck:  # the finding says for whom it waits
+        phase, waiting_for, deadline = run.state, (), None
     line = Text.assemble(("torchbft ", "bold cyan"), (printable(view.name), "bold"), "   ")
     line.append(f"{done}/{total or '?'} rounds" + (f" ({void} void)   " if void else "   "))
     line.append(printable(phase), "bold")
@@ -189,14 +195,14 @@ def _headline(view: RunView, total: int, now: float) -> Text:
         line.append(f" (timeout in {max(0.0, deadline - now):.0f} s)")
     if any(peer.started for peer in view.peers.values()):
         line.append(f"   {format_seconds(_elapsed(view, now))} elapsed")
-    speed = None if end or view.is_dead else measure_throughput(view, done)
+    speed = measure_throughput(view, done) if run.state == "running" else None
     if speed and speed.seconds_left:
         line.append(f", about {format_estimate(speed.seconds_left)} left")
     return line
 
 
-def _health_lines(view: RunView) -> Iterator[Text]:
-    for line in health_of(view).lines():
+def _health_lines(health: Health) -> Iterator[Text]:
+    for line in (f"run: {health.run.state if health.run.remedy else health.run}", *health.lines()):
         yield Text(printable(line), "bold yellow" if line.startswith("warning") else "")
 
 
@@ -269,21 +275,32 @@ def _glyphs(style: CellStyle, ascii_only: bool, count: int = 1) -> tuple[str, st
     return glyph * count, _COLOURS.get(style.tone, "dim")
 
 
-def _matrix_table(view: RunView, matrix: Matrix, width: int, ascii_only: bool) -> Table:
+def _matrix_table(
+    view: RunView, matrix: Matrix, members: Mapping[str, Contribution], width: int, ascii_only: bool
+) -> Table:
     names = view.members
-    columns = max(10, width - max(map(len, names), default=4) - TREND_ROUNDS - 24)
+    shares = {name: one.share_text for name, one in members.items()}
+    records = {x: f"{one.track_record:+.2f}" for x, one in members.items() if one.track_record}
+    own = {
+        title: cells
+        for title, cells in (("share", shares), ("record", records))
+        if any(cells.values())
+    }
+    columns = max(10, width - max(map(len, names), default=4) - TREND_ROUNDS - 24 - 8 * len(own))
     rounds = range(max(0, view.last_round + 1 - columns), view.last_round + 1)
     table = Table(box=None, pad_edge=False, padding=(0, 1))
     losses = {name: _loss_columns(view, name, ascii_only) for name in names}
     shown = [index for index in range(3) if any(row[index] for row in losses.values())]
     metric = "reward" if view.has_rewards else "loss"
-    for title in ("member", *((metric, "acc.", "trend")[index] for index in shown), _ruler(rounds)):
-        is_number = title in (metric, "acc.")
+    measured = ((metric, "acc.", "trend")[index] for index in shown)
+    for title in ("member", *own, *measured, _ruler(rounds)):
+        is_number = title in (*own, metric, "acc.")
         table.add_column(title, justify="right" if is_number else "left", no_wrap=True)
     for name in names:
         styles = groupby(cell_style(matrix.get(name, {}).get(number)) for number in rounds)
         row = Text.assemble(*(_glyphs(style, ascii_only, len(list(run))) for style, run in styles))
-        table.add_row(Text(printable(name)), *(losses[name][index] for index in shown), row)
+        figures = [cells.get(name, "") for cells in own.values()]
+        table.add_row(Text(printable(name)), *figures, *(losses[name][i] for i in shown), row)
     return table
 
 
@@ -466,7 +483,7 @@ def round_line(view: RunView, ended: RoundEnded, total: int) -> str:
     parts = [f"round {number} ({view.rounds_used(number)}/{total or '?'})"]
     dropped = ended.screened_out or ()
     counted = len(ended.accepted) - len(dropped)
-    parts.append(f"void: {ended.reason}" if ended.void else f"accepted {counted}/{n}")
+    parts.append(f"void: {ended.reason}" if ended.void else f"counted {counted}/{n}")
     if dropped:
         parts.append(f"dropped {', '.join(dropped)}" if counted else "model unchanged")
     evaluations = [p.evaluations[number] for p in view.peers.values() if number in p.evaluations]

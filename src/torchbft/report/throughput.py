@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
+from torchbft.node.telemetry.run_state import stall_limit
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.telemetry import RoundEnded
 from torchbft.report.run_view import RunView, median
@@ -34,11 +36,13 @@ def accepted_samples(run: RunSpec, ended: RoundEnded) -> int:
 
 
 def measure_throughput(view: RunView, rounds_used: int) -> Throughput | None:
-    """Return the run's current speed, or None without a run file or a timed round."""
+    """Return the run's speed between outages, or None without a run file or a timed round."""
     latest = view.rounds()[-RATE_ROUNDS:]
     timed = [(ended, seconds) for ended in latest if (seconds := _duration(view, ended.round))]
     if view.spec is None or not timed:
         return None
+    limit = stall_limit([seconds for _, seconds in timed]) or math.inf
+    timed = [(ended, seconds) for ended, seconds in timed if seconds < limit]
     seconds = sum(seconds for _, seconds in timed)
     samples = sum(accepted_samples(view.spec, ended) for ended, _ in timed)
     counted = view.spec.format.rounds_used(len(timed), sum(not ended.void for ended, _ in timed))

@@ -78,7 +78,12 @@ from torchbft.tensors.step.state_stream import (
     TensorBlock,
     TensorJobs,
 )
-from torchbft.tensors.step.track_record import next_records, opposed_members, symptoms
+from torchbft.tensors.step.track_record import (
+    next_records,
+    opposed_members,
+    rounded_standings,
+    symptoms,
+)
 from torchbft.tensors.threads import JOB_VALUES, Jobs
 from torchbft.tensors.update import WRONG_SHAPE, Update, update_error
 
@@ -226,6 +231,7 @@ def _with_records(
         advanced.refused_by_norm,
         {**advanced.norms, **norms},
         (*symptoms(records),),
+        rounded_standings(records),
     )
 
 

@@ -342,7 +342,7 @@ def test_join_shows_only_progress_since_it_started(
             writer.write(record)
     printed = capsys.readouterr().err.splitlines()
     assert printed[0] == "waiting for lab-1"
-    assert [line[:20] for line in printed if "round" in line] == ["round 1 (2/9)  accep"]
+    assert [line[:20] for line in printed if "round" in line] == ["round 1 (2/9)  count"]
     assert "loss 0.5000" in printed[-1]
     assert "from last time" not in printed
 

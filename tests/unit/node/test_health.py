@@ -9,7 +9,9 @@ from rich.console import Console
 
 from torchbft.net.metering import Meter
 from torchbft.node.telemetry.health import RunSymptoms, diagnose
+from torchbft.node.telemetry.health_watch import HealthWatch
 from torchbft.node.telemetry.recorder import TelemetryRecorder
+from torchbft.node.telemetry.run_state import Presence
 from torchbft.primitives.diversity import GUIDE
 from torchbft.primitives.runspec import dump_run
 from torchbft.primitives.screening_counts import ScreeningSummary
@@ -89,10 +91,12 @@ def test_an_older_record_does_not_say_who_left_a_member_out():
     assert "Each time" not in finding.text
 
 
-@pytest.mark.parametrize(("slope", "code"), [(0.0, "left-out"), (-0.01, "harmful")])
-def test_exclusions_need_no_action_once_the_loss_only_fluctuates(slope, code):
+@pytest.mark.parametrize(
+    ("slope", "counted", "code"), [(0.0, 2, "left-out"), (-0.01, 2, "harmful"), (0.0, 0, "harmful")]
+)
+def test_some_exclusions_need_no_action_once_the_loss_only_fluctuates(slope, counted, code):
     losses = {number: 2 + slope * number + number % 3 / 50 for number in range(50, 70)}
-    rounds = [ended(number, suspects=(LAST,)) for number in losses]
+    rounds = [ended(x, FIRST if x < 50 + counted else LAST, suspects=(LAST,)) for x in losses]
     assert findings(rounds, losses=losses) == [(code, LAST, code == "harmful")]
 
 
@@ -187,8 +191,44 @@ def test_a_first_round_that_harmed_the_model_shows_in_the_judges_loss(initial, s
 def test_the_start_of_a_run_counts_after_it_has_left_the_window():
     finished = RunEnded(at=0.0, status="finished", reason="", rounds=9)
     assert learning([1, 5, 4, 3, 2], field="train_loss", window=3) == "no"
-    assert learning([9, *[1] * 8], field="train_loss", window=6) == "no"
-    assert learning([9, *[1] * 8], field="train_loss", window=6, end=finished) == "yes"
+    assert learning([9, *[1] * 8], name="rmse", window=6) == "no"
+    assert learning([9, *[1] * 8], name="rmse", window=6, end=finished) == "yes"
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_noisy_plateau_is_not_getting_worse_and_the_answer_does_not_flicker(seed):
+    draw = random.Random(seed)
+    losses = [0.2 + 2 * 0.5**number + draw.gauss(0, 0.02) for number in range(25)]
+    assert {learning(losses[:count], name="rmse") for count in range(6, 25)} == {"yes"}
+
+
+def test_a_node_remembers_the_best_round_of_a_long_run():
+    watch = HealthWatch({})
+    watch.run = RUN
+    for number in range(200):
+        watch.add(ended(number, NAMES[number % 4]))
+        watch.add_metrics(number, {"accuracy": 0.9 - abs(number - 7) / 1000})
+    assert watch.health().metric.best_round == 7
+    assert "round 7 was best" in watch.new_warnings()[0]
+
+
+@pytest.mark.parametrize(
+    ("up", "quiet", "played", "state"),
+    [
+        (3, 29, 5, "running"),
+        (4, 31, 5, "stalled"),
+        (4, 9999, 1, "running"),
+        (2, 0, 5, "stalled"),
+        (2, 1, 0, "starting"),
+        (2, 31, 0, "stalled"),
+    ],
+)
+def test_a_run_stalls_without_a_quorum_or_in_an_overlong_round(up, quiet, played, state):
+    rounds = [
+        msgspec.structs.replace(ended(x), at=float(x), consensus_seconds=0.1) for x in range(played)
+    ]
+    health = diagnose(RunSymptoms(RUN, rounds, presence=Presence(quiet, NAMES[:up])))
+    assert (health.run.state, health.needs_action) == (state, state == "stalled")
 
 
 def test_a_run_that_nobody_judges_is_not_protected():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import json
 import logging
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 
 from torchbft.net.metering import Meter
 from torchbft.node.ipc import Evaluation
-from torchbft.node.telemetry.recorder import MARKS, ROUNDS_KEPT, TelemetryRecorder
+from torchbft.node.telemetry.recorder import MARKS, ROUNDS_KEPT, STATUS_SECONDS, TelemetryRecorder
 from torchbft.primitives import telemetry
 from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.ids import Height, PeerId, Round
@@ -268,17 +269,19 @@ def test_blocks_notices_and_evaluations_are_written(
     assert recorder.height == 9
 
 
-def test_the_status_file_is_replaced_atomically_and_rate_limited(
+def test_the_status_file_is_replaced_atomically_and_a_frequent_change_is_delayed(
     recorder: TelemetryRecorder, tmp_path: Path
 ) -> None:
-    recorder.update_status(force=True, phase="commit", round=3)
-    first = status(tmp_path)
-    assert (first["peer"], first["phase"], first["round"]) == ("peer-a", "commit", 3)
-    recorder.update_status(phase="open")
-    assert status(tmp_path) == first, "the write is rate-limited"
-    recorder.update_status(force=True, waiting_for=("peer-b",))
-    now = status(tmp_path)
-    assert (now["phase"], now["waiting_for"]) == ("open", ["peer-b"])
+    async def change() -> None:
+        recorder.update_status(force=True, phase="commit", round=3)
+        first = status(tmp_path)
+        assert (first["peer"], first["phase"], first["round"]) == ("peer-a", "commit", 3)
+        recorder.update_status(phase="open")
+        assert status(tmp_path) == first, "the write is rate-limited"
+        await asyncio.sleep(2 * STATUS_SECONDS)
+        assert status(tmp_path)["phase"] == "open"
+
+    asyncio.run(change())
     assert not (tmp_path / "status.part").exists()
 
 

@@ -1,3 +1,3 @@
-"""The fixture that writes a run directory of synthetic traces."""
+"""The fixtures for a run directory of synthetic traces."""
 
-from run_directories import make_run  # noqa: F401
+from run_directories import keep_running, make_run  # noqa: F401

@@ -39,7 +39,7 @@ def test_a_dropped_update_is_named_and_a_rejected_round_blames_nobody(tmp_path):
     assert who(view_of(tmp_path, ["", "d"])).state == "d"
     rejected = view_of(tmp_path, ["", "abcd"])
     assert (who(rejected).state, answers.rejected_rounds(rejected)) == ("nobody", [1])
-    assert "accepted 0/4" in round_line(rejected, rejected.agreed(1), 2)
+    assert "counted 0/4" in round_line(rejected, rejected.agreed(1), 2)
 
 
 def test_judging_is_timed_apart_from_consensus(tmp_path):
@@ -50,7 +50,11 @@ def test_judging_is_timed_apart_from_consensus(tmp_path):
 def test_only_the_answers_are_unfolded_and_empty_sections_are_absent(tmp_path):
     page = render(view_of(tmp_path, ["", "d"]))
     sections = dict(re.findall(r'<section id="(\w+)"( class="folded")?', page))
-    assert [name for name, folded in sections.items() if not folded] == ["answers", "health"]
+    assert [name for name, folded in sections.items() if not folded] == [
+        "health",
+        "answers",
+        "contributions",
+    ]
     assert not sections.keys() & {"audits", "training", "metrics"}
     assert "It dropped the update of d in 1 of 2 rounds" in page
 

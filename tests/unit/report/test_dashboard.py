@@ -235,7 +235,8 @@ def member_row(run_dir: Path, name: str) -> dict[str, str]:
 
 
 @pytest.mark.usefixtures("small_steps")
-def test_samples_and_the_time_left_follow_from_accepted_steps(tmp_path: Path) -> None:
+def test_samples_and_the_time_left_follow_from_accepted_steps(tmp_path: Path, keep_running) -> None:
+    keep_running(tmp_path, *NAMES)
     write_network(tmp_path)
     expected = {"samples": "12,200", "samples per second": "20.3", "time left": "90 min"}
     assert expected.items() <= tiles(tmp_path).items(), "122 steps of 10 samples in 60 s"
@@ -247,7 +248,10 @@ def test_samples_and_the_time_left_follow_from_accepted_steps(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("trains", [True, False])
-def test_rounds_that_were_caught_up_on_do_not_count_as_speed(tmp_path: Path, trains: bool) -> None:
+def test_rounds_that_were_caught_up_on_do_not_count_as_speed(
+    tmp_path: Path, trains: bool, keep_running
+) -> None:
+    keep_running(tmp_path, *NAMES)
     accepted = NAMES if trains else NAMES[1:]
     common = {"members": NAMES, "accepted": accepted, "consensus_seconds": None}
     write_network(tmp_path, range(3, 6), weights={}, **common)
@@ -269,7 +273,8 @@ def test_a_slow_member_is_not_shown_as_down_weighted(tmp_path: Path) -> None:
     assert tones["missing"] == tones["late"] != tones["suspended"]
 
 
-def test_the_table_of_members_joins_the_roster_and_the_status(tmp_path: Path) -> None:
+def test_the_table_of_members_joins_the_roster_and_the_status(tmp_path: Path, keep_running) -> None:
+    keep_running(tmp_path, "peer-a")
     write_network(tmp_path)
     assert member_row(tmp_path, "peer-c")["role"] == "trains, votes", "from the run file"
     roster = [MemberRoles(name, True, name == "peer-d", "") for name in NAMES]
@@ -286,6 +291,7 @@ def test_the_table_of_members_joins_the_roster_and_the_status(tmp_path: Path) ->
     status["accounts"]["has_stake"] = True
     path.with_name("status.json").write_text(json.dumps(status))
     assert member_row(tmp_path, "peer-c") == {
+        "share": "2 %",
         "role": "trains",
         "standing": "[warn] suspended why",
         "connection": "connected behind NAT",

@@ -131,7 +131,7 @@ def test_peers_with_equal_curves_share_a_line(make_run: Make) -> None:
     trace = run_dir / "peers" / "peer-b" / "trace.jsonl"
     trace.write_bytes(re.sub(rb'"loss":2\.\d+', b'"loss":9.5', trace.read_bytes()))
     text = page_of(run_dir).text
-    assert "6 peers: peer-a … peer-g" in text
+    assert "6 members: peer-a … peer-g" in text
 
 
 def test_different_final_roots_are_reported(make_run: Make) -> None:

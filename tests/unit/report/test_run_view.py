@@ -15,6 +15,7 @@ from torchbft.primitives.screening_counts import ScreeningSummary
 from torchbft.primitives.telemetry import (
     Accused,
     Exclusion,
+    MemberStanding,
     RoundEnded,
     RunEnded,
     RunStarted,
@@ -30,6 +31,7 @@ from torchbft.report.run_view import (
     load_run_view,
     round_cells,
 )
+from torchbft.report.standings import standings_view
 from torchbft.verify.findings import VerifiedRound
 
 NAMES = tuple(f"peer-{letter}" for letter in "abcdefg")
@@ -274,3 +276,17 @@ def test_a_run_ends_only_when_more_than_f_peers_have_left(make_run: Make) -> Non
         writer.close()
         end = load_run_view(run_dir).end
         assert (end.status if end else None) == ("stopped" if count > 2 else None)
+
+
+@pytest.mark.parametrize("forged_height", [0, 11, 99])
+@pytest.mark.parametrize("count", [2, 3, 4, 7])
+def test_one_forged_status_chooses_no_standing(make_run, count, forged_height):
+    run_dir = make_run(2)
+    convicted = {"peer-b": MemberStanding("convicted", *[False] * 4)}
+    honest = {"peer-b": MemberStanding("active", *[True] * 4)}
+    for index, name in enumerate(NAMES[:count]):
+        status = {"height": 10 + index, "standings": honest}
+        if not index:
+            status = {"height": forged_height, "standings": convicted}
+        (run_dir / "peers" / name / "status.json").write_bytes(msgspec.json.encode(status))
+    assert standings_view(load_run_view(run_dir)) == (honest if count > 2 else {})

@@ -96,12 +96,13 @@ def test_the_down_weighted_glyph_is_explained(make_run: Make) -> None:
     assert "◐" not in status_text(without), "only if it occurs"
 
 
-def test_all_members_are_listed_even_with_only_local_traces(make_run: Make) -> None:
+def test_all_members_are_listed_even_with_only_local_traces(make_run: Make, keep_running) -> None:
     run_dir = make_run(4)
     for name in NAMES[1:]:
         shutil.rmtree(run_dir / "peers" / name)
     without_end(run_dir)
     set_status(run_dir, "peer-a", phase="train", connected=["peer-b", "peer-d"])
+    keep_running(run_dir, "peer-a")
     lines = status_text(run_dir, width=160).splitlines()
     rows = [line.split()[0] for line in lines if line.startswith("peer-")]
     assert rows == list(NAMES)
@@ -130,8 +131,8 @@ def test_each_round_uses_its_own_membership(make_run: Make) -> None:
     view, stream = plain_view(run_dir)
     with view:
         view.refresh()
-    assert re.search(r"^round 1 .* accepted \d/7 ", stream.getvalue(), re.MULTILINE)
-    assert re.search(r"^round 2 .* accepted 10/10$", stream.getvalue(), re.MULTILINE)
+    assert re.search(r"^round 1 .* counted \d/7 ", stream.getvalue(), re.MULTILINE)
+    assert re.search(r"^round 2 .* counted 10/10$", stream.getvalue(), re.MULTILINE)
 
 
 def test_a_finished_run_shows_no_pending_vote(make_run: Make) -> None:
@@ -239,7 +240,7 @@ def test_catching_up_prints_one_line_and_an_unchanged_wait_none(
     lines = [line for line in stream.getvalue().splitlines() if "round" in line]
     assert [line[:27] for line in lines] == [
         "round 0, ready: waiting for", "this peer is behind at roun",
-        "caught up on rounds 0 to 42", "round 43 (44/50)  accepted ",
+        "caught up on rounds 0 to 42", "round 43 (44/50)  counted 0",
     ]  # fmt: skip
 
 
@@ -258,13 +259,14 @@ def test_matrix_of_a_long_run_shows_the_last_rounds(make_run: Make) -> None:
     assert "●" in row
 
 
-def test_a_stalled_run_shows_whom_it_waits_for_and_the_timeout(make_run: Make) -> None:
+def test_a_run_shows_whom_it_waits_for_and_the_timeout(make_run: Make, keep_running) -> None:
     run_dir = make_run(3)
     without_end(run_dir)
     (run_dir / "run.toml").write_text(dump_run(make_spec(rounds=10)))
     for peer in ("peer-a", "peer-b"):
         set_status(run_dir, peer, phase="commit", waiting_for=["peer-g"], until=NOW + 4)
     set_status(run_dir, "peer-c", phase="train")
+    keep_running(run_dir, *NAMES)
     text = status_text(run_dir, total=10)
     assert "commit, waiting for peer-g (timeout in 4 s)" in text
     assert "3/10 rounds" in text
@@ -298,7 +300,7 @@ def test_line_mode_prints_each_round_once(make_run: Make) -> None:
         assert stream.getvalue() == first
     printed = [line for line in stream.getvalue().splitlines() if line.startswith("round")]
     assert [line.split()[1] for line in printed] == ["0", "1", "2"]
-    assert "accepted 6/7" in printed[0]
+    assert "counted 6/7" in printed[0]
     assert "loss 2.3800" in printed[0]
     assert "rejected peer-c unopened" in printed[0]
 

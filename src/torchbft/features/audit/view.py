@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import msgspec
 
 from torchbft.primitives.telemetry import AuditSummary
-from torchbft.report.run_view import LEDGER, UNSIGNED, RunView, median_reported
+from torchbft.report.run_view import LEDGER, UNSIGNED, RunView, confirmed
 from torchbft.verify.findings import Exposure, Verdict, VerifiedAudit
 
 
@@ -36,7 +36,7 @@ def audit_view(view: RunView, verdict: Verdict | None = None) -> AuditView:
     if verdict is not None and verdict.audits is not None:
         known, summary = verdict.audits, verdict.audits.summary
         return AuditView("", summary, summary.overhead, known.audits, LEDGER, known.exposures)
-    reported = median_reported(view, lambda x: x.audits, lambda x: (x.replayed_steps,))
+    reported = confirmed(view, lambda status: status.audits)
     if reported and (view.spec is None or view.spec.audit is not msgspec.UNSET):
         return AuditView("", reported, reported.overhead)
     return AuditView(_why_none(view))

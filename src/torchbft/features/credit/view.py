@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from torchbft.primitives.account_rows import AccountRow, AccountsSummary, SybilCost
 from torchbft.primitives.wording import plural
-from torchbft.report.run_view import RunView, median_reported
+from torchbft.report.run_view import RunView, confirmed
 from torchbft.verify.findings import Verdict
 
 CREDIT_COLUMNS = ("status", "credit", "reputation")
@@ -17,11 +17,11 @@ def accounts_view(view: RunView, verdict: Verdict | None = None) -> AccountsSumm
     """Return the accounts, or None if the run has no credit or nothing is known yet.
 
     They come from the verdict if it verified any block. Otherwise they come from the unsigned
-    status file of the peer with the median block height.
+    status files.
     """
     if verdict is not None and verdict.checked.get("blocks"):
         return verdict.accounts
-    return median_reported(view, lambda status: status.accounts)
+    return confirmed(view, lambda status: status.accounts)
 
 
 def account_table(accounts: Mapping[str, AccountRow]) -> list[list[str]]:

@@ -6,22 +6,18 @@ from typing import TYPE_CHECKING
 
 from torchbft.primitives.screening_counts import ScreeningSummary
 from torchbft.protocols.abstentions import AbstentionCause
-from torchbft.report.run_view import RunView, median_reported
+from torchbft.report.run_view import RunView, confirmed
 
 if TYPE_CHECKING:
     from torchbft.verify.findings import Verdict
 
 
 def screening_view(view: RunView, verdict: Verdict | None = None) -> ScreeningSummary | None:
-    """Return the ledger's summary or else the median node's, and None without screening."""
+    """Return the ledger's summary or else the nodes', and None without screening."""
     verified = verdict.summaries.get("screening") if verdict else None
     if isinstance(verified, ScreeningSummary):
         return verified
-    return median_reported(
-        view,
-        lambda status: status.screening,
-        lambda summary: (summary.screened + summary.unscreened, summary.screened),
-    )
+    return confirmed(view, lambda status: status.screening)
 
 
 def abstentions(view: RunView) -> dict[str, AbstentionCause]:

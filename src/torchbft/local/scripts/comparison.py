@@ -28,6 +28,7 @@ from torchbft.primitives.metric_names import quality_metric
 from torchbft.primitives.runspec import Data
 from torchbft.primitives.site_facts import SiteFacts
 from torchbft.primitives.spelling import choices_hint
+from torchbft.primitives.wording import plural
 from torchbft.report.rehearsal import (
     ALONE,
     ATTACKED,
@@ -181,7 +182,7 @@ class Comparison:
 
     def run_together(self) -> None:
         """Run the honest members. Call it last."""
-        how = f"as {len(self.together.names)} members"
+        how = f"as {plural(len(self.together.names), 'member')}"
         script = replace(self.script, measures_sites=bool(self.lone_runs))
         self.runs = {TOGETHER: self._run_members(self.together, script, how), **self.runs}
 

@@ -1,4 +1,4 @@
-"""The one diagnosis of a run: is it learning, is it protected, and does anyone need to act?
+"""The one diagnosis of a run: its state, whether it learns and is protected, and what to do.
 
 A node computes it for the script's log and for Prometheus. ``status``, the dashboard and the report
 compute it again from the node's files. It is advice, and proves nothing.
@@ -19,10 +19,13 @@ from torchbft.node.telemetry.faults import likely_fault
 from torchbft.node.telemetry.learning import (
     FLAT_CHANGE,
     LearningCurve,
+    OwnMetric,
     learning_curves,
     overall_trend,
 )
+from torchbft.node.telemetry.run_state import Presence, RunState, run_state
 from torchbft.primitives.diversity import GUIDE, corrections_advice, different_data_advice
+from torchbft.primitives.faults import Threshold
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.shares import MIN_LEFT_OUT, is_usually_left_out
 from torchbft.primitives.telemetry import (
@@ -33,6 +36,7 @@ from torchbft.primitives.telemetry import (
     RoundEnded,
     RunEnded,
 )
+from torchbft.primitives.wording import plural
 
 if TYPE_CHECKING:
     from torchbft.primitives.screening_counts import ScreeningSummary
@@ -77,12 +81,14 @@ class HealthAnswer(msgspec.Struct, frozen=True):
 
 
 class Health(msgspec.Struct, frozen=True):
-    """A run's health."""
+    """A run's health, and the script's own ``metric`` if it measures one."""
 
+    run: RunState
     learning: HealthAnswer
     protected: HealthAnswer
     findings: tuple[Finding, ...] = ()
     delays: tuple[MemberDelay, ...] = ()
+    metric: OwnMetric | None = None
 
     @property
     def needs_action(self) -> bool:
@@ -95,11 +101,12 @@ class Health(msgspec.Struct, frozen=True):
         return "; ".join(map(str, self.delays[:NAMED_DELAYS]))
 
     def lines(self) -> list[str]:
-        """Return the three answers, the worst delays, and then the findings."""
+        """Return the three answers, the metric, the worst delays, and then the findings."""
         return [
             f"learning: {self.learning}",
             f"protected: {self.protected}",
             f"action needed: {'yes' if self.needs_action else 'no'}",
+            *([f"model: {self.metric}"] if self.metric else []),
             *([f"delays: {self.worst_delays}"] if self.delays else []),
             *map(str, self.findings),
         ]
@@ -111,11 +118,15 @@ class RunSymptoms:
 
     Attributes:
         rounds: The latest ``shares.WINDOW`` rounds, oldest first.
-        losses: The agreed model's loss after some rounds, including the first that has one.
+        losses: The agreed model's loss after some rounds, including the first and the best.
         end: How the run has ended, if it has.
         outages: By running member, the relays that it cannot use.
         metrics: Like ``losses``, for its named metrics.
         first_round: The earliest round that is known.
+        presence: Who is up. None if that is not in question, as when a round has just ended.
+        threshold: How many faulty members it tolerates now, if that is known.
+        without_script: The running local nodes whose scripts have exited.
+        damage: Why its files fail verification, if they are known to.
     """
 
     run: RunSpec
@@ -127,6 +138,21 @@ class RunSymptoms:
     outages: Mapping[str, RelayOutage] = field(default_factory=dict)
     metrics: Mapping[int, Mapping[str, float]] = field(default_factory=dict)
     first_round: RoundEnded | None = None
+    presence: Presence | None = None
+    threshold: Threshold | None = None
+    without_script: Sequence[str] = ()
+    damage: str = ""
+
+    @cached_property
+    def state(self) -> RunState:
+        """What the run is doing."""
+        return run_state(self.run, self.rounds, self.end, self.presence)
+
+    @property
+    def present_threshold(self) -> Threshold:
+        """How many faulty members it tolerates."""
+        recorded = (ended.threshold for ended in reversed(self.rounds))
+        return next(filter(None, (self.threshold, *recorded)), self.run.threshold)
 
     @cached_property
     def curves(self) -> list[LearningCurve]:
@@ -149,7 +175,8 @@ def diagnose(seen: RunSymptoms) -> Health:
     """Return a run's health."""
     learning, learning_remedy = _learning(seen)
     protected, protection_remedy = _protection(seen)
-    findings = [
+    findings = [*_about_the_run(seen), *_about_local_members(seen), *_about_tolerance(seen)]
+    findings += [
         Finding("relay-down", f"{name} {outage}", name, needs_action=outage.is_total)
         for name, outage in seen.outages.items()
         if not seen.end
@@ -166,16 +193,62 @@ def diagnose(seen: RunSymptoms) -> Health:
             findings.append(Finding(*fault, name))
         # Without evidence, a member that is left out may only be different.
         findings += (x for x in _left_out(seen, name) if x.needs_action or fault is None)
-        findings += _missing(seen, name)
+        findings += () if name in seen.without_script else _missing(seen, name)
     delays = () if seen.is_rehearsal else member_delays(seen.rounds)
     findings += (finding for delay in delays for finding in _slow(seen, delay))
-    return Health(learning, protected, tuple(findings), delays)
+    metric = seen.curves[0].own if seen.curves else None
+    return Health(seen.state, learning, protected, tuple(findings), delays, metric)
+
+
+def _about_the_run(seen: RunSymptoms) -> Iterator[Finding]:
+    if seen.damage:
+        text = (
+            f"the run fails verification: {seen.damage}. Do not use its model until torchbft verify"
+            " passes, for example on another member's directory"
+        )
+        yield Finding("not-verified", text)
+    if (state := seen.state).remedy:
+        verb = "is" if state.is_stuck else "has"
+        yield Finding(state.state, f"the run {verb} {state.state}: {state.reason}. {state.remedy}")
+
+
+def _about_local_members(seen: RunSymptoms) -> Iterator[Finding]:
+    if seen.end or seen.state.state == "dead":
+        return
+    for name in sorted(seen.presence.down) if seen.presence else ():
+        text = f"the node of {name} was killed or does not respond. Start its script again"
+        yield Finding("not-running", text, name)
+    for name in seen.without_script:
+        text = f"the script of {name} has exited, and only its node is running. Start it again"
+        yield Finding("no-script", text, name)
+
+
+def _about_tolerance(seen: RunSymptoms) -> Iterator[Finding]:
+    founders = seen.run.threshold
+    is_replaced = sum(one.counted for one in seen.standings.values()) >= founders.contributors
+    remedy = "Admit another member with torchbft invite"
+    if seen.is_finished:
+        remedy = "Admit another member before you continue the run"
+    for name, one in seen.standings.items():
+        if one.status == "convicted":
+            text = f"{name} cheated and was removed: {'; '.join(one.reasons)}"
+            needs_action = not (is_replaced or one.is_guest)
+            yield Finding("convicted", text + f". {remedy}" * needs_action, name, needs_action)
+    if (now := seen.present_threshold).f < founders.f:
+        text = (
+            f"the run tolerates {plural(now.f, 'faulty member')} now, and began with {founders.f}"
+        )
+        yield Finding("lost-tolerance", f"{text}. {remedy}")
 
 
 def _learning(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
     """Return the answer, and a remedy if it calls for one."""
-    if seen.end and seen.end.status == "halted":
-        return HealthAnswer("no", "it has halted"), f"The cause: {seen.end.reason}"
+    if seen.damage:
+        return HealthAnswer("unknown", "its files cannot be trusted"), ""
+    if seen.state.state == "halted":
+        return HealthAnswer("no", "it has halted"), ""
+    if seen.state.is_stuck:
+        return HealthAnswer("no", f"the run is {seen.state.state}"), ""
     latest = seen.rounds[-STREAK:]
     if sum(ended.void for ended in latest) == STREAK:
         answer = HealthAnswer("no", f"the last {STREAK} rounds were void")
@@ -186,10 +259,12 @@ def _learning(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
         return answer, f"Lower the learning rate{corrections_advice(seen.run)}"
     if not seen.curves:
         reason = "too few rounds"
-        if len(seen.rounds) > STREAK and not seen.losses:
+        if seen.without_script:
+            reason = "its script has exited"
+        elif len(seen.rounds) > STREAK and not seen.losses:
             reason = "nothing is measured; return a loss or an accuracy from swarm.on_round"
         return HealthAnswer("unknown", reason), ""
-    trend = overall_trend(seen.curves, is_finished=seen.is_finished)
+    trend = overall_trend(seen.curves, is_finished=seen.end is not None)
     remedy = "Lower the learning rate, and go on with torchbft continue --best"
     if seen.run.data.mode == "private":
         remedy += f". If the model is worse only on this member's data, see {GUIDE} instead"
@@ -218,12 +293,15 @@ def _has_converged(seen: RunSymptoms) -> bool:
 def _protection(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
     run = seen.run
     screening = seen.screening
-    thresholds = [ended.threshold for ended in seen.rounds if ended.threshold]
-    faults = (thresholds[-1] if thresholds else run.threshold).contributor_faults
+    faults = seen.present_threshold.contributor_faults
+    if seen.damage:
+        return HealthAnswer("no", "it fails verification"), ""
     if not faults.f:
         return HealthAnswer("no", "every member has to be trusted"), ""
     if run.aggregation.rule == "mean":
         return HealthAnswer("no", "one member can move a plain mean anywhere"), ""
+    if seen.state.is_stuck:
+        return HealthAnswer("unknown", "no round is being checked"), ""
     tolerated = f"tolerates {faults.f} Byzantine of {faults.n} members"
     if not run.screening:
         return HealthAnswer("partly", f"{tolerated}, but screening is off"), ""
@@ -258,7 +336,7 @@ def _left_out(seen: RunSymptoms, name: str) -> Iterator[Finding]:
     is_suspected = harmful >= max(MIN_LEFT_OUT, HARMFUL_SHARE * len(sent))
     remedy = different_data_advice(seen.run)
     advice = ". ".join(filter(None, (_who_left_out(unused, name), remedy, _removal(seen, name))))
-    if is_suspected and _has_converged(seen):
+    if is_suspected and len(unused) < len(sent) and _has_converged(seen):
         looks = "It may be harmful, but once the loss is flat, this also happens to honest members"
         yield Finding("left-out", f"{counts}. {looks}. {advice}", name, needs_action=False)
     elif is_suspected:

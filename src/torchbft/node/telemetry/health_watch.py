@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
 from torchbft.node.telemetry.health import Health, RunSymptoms, diagnose
+from torchbft.node.telemetry.learning import landmarks
+from torchbft.node.telemetry.run_state import Presence, round_durations, stall_limit
 from torchbft.primitives import telemetry
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.shares import WINDOW
 
 
-def _keep_first_and_latest(by_round: dict[int, Any]) -> None:
-    for number in sorted(by_round)[1 : -2 * WINDOW]:
-        del by_round[number]
+def _forget_old(by_round: dict[int, Mapping[str, float]]) -> None:
+    if len(by_round) > 4 * WINDOW:
+        for number in {*sorted(by_round)[: -2 * WINDOW]} - landmarks(by_round):
+            del by_round[number]
 
 
 class HealthWatch:
@@ -28,9 +32,10 @@ class HealthWatch:
         self.run: RunSpec | None = None
         self._status = status
         self._peer = ""
+        self._progress_at = 0.0
         self._rounds: deque[telemetry.RoundEnded] = deque(maxlen=WINDOW)
         self._first_round: telemetry.RoundEnded | None = None
-        self._losses: dict[int, float] = {}
+        self._losses: dict[int, Mapping[str, float]] = {}
         self._metrics: dict[int, Mapping[str, float]] = {}
         self._ended: telemetry.RunEnded | None = None
         self._seen_in: dict[tuple[str, str], int] = {}
@@ -40,13 +45,15 @@ class HealthWatch:
         match record:
             case telemetry.RoundEnded():
                 self._rounds.append(record)
+                self._progress_at = record.at
                 if self._first_round is None and not record.void:
                     self._first_round = record
             case telemetry.Evaluated():
-                self._losses[record.round] = record.loss
-                _keep_first_and_latest(self._losses)
+                self._losses[record.round] = {"loss": record.loss}
+                _forget_old(self._losses)
             case telemetry.RunStarted():
                 self._peer = record.peer
+                self._progress_at = record.at
                 self._ended = None
             case telemetry.RunEnded():
                 self._ended = record
@@ -55,33 +62,54 @@ class HealthWatch:
         """Take note of this member's named metrics."""
         finite = {name: value for name, value in values.items() if value is not None}
         self._metrics[round_] = {**self._metrics.get(round_, {}), **finite}
-        _keep_first_and_latest(self._metrics)
+        _forget_old(self._metrics)
 
     def health(self) -> Health | None:
-        """Return the diagnosis, or None before the run has started."""
+        """Return the diagnosis at this moment, or None before the run has started."""
+        status = self._status
+        presence = Presence(
+            time.time(),
+            (self._peer, *status.get("connected", ())),
+            since=self._progress_at,
+            contacts=status.get("contacts", ()),
+            waiting_for=status.get("waiting_for", ()),
+        )
+        return self._diagnose(presence)
+
+    def is_outage(self, seconds: float) -> bool:
+        """Return whether the run has stalled in a round that took so long."""
+        limit = stall_limit(round_durations([*self._rounds]))
+        return limit is not None and seconds >= limit
+
+    def _diagnose(self, presence: Presence | None) -> Health | None:
         if self.run is None:
             return None
         outage = self._status.get("relay_outage")
         symptoms = RunSymptoms(
             self.run,
             list(self._rounds),
-            self._losses,
+            {number: found["loss"] for number, found in self._losses.items()},
             self._status.get("screening"),
             self._status.get("standings", {}),
             self._ended,
             {self._peer: outage} if outage else {},
             self._metrics,
             self._first_round,
+            presence,
+            self._status.get("threshold"),
+            [self._peer] if self._status.get("has_lost_script") else [],
         )
         return diagnose(symptoms)
 
     def new_warnings(self) -> list[str]:
         """Return the findings that are new, or are back after ``WINDOW`` rounds without them."""
-        if not self._rounds or (health := self.health()) is None:
+        if not self._rounds or (health := self._diagnose(None)) is None:
             return []
         number = self._rounds[-1].round
         lines = []
         for finding in health.findings:
+            if finding.code == health.run.state:  # the script gets the end of its run anyway
+                continue
             last = self._seen_in.get((finding.code, finding.member))
             self._seen_in[finding.code, finding.member] = number
             if last is None or number > last + WINDOW:

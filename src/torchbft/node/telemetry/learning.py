@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import NamedTuple
 
+import msgspec
+
 from torchbft.primitives.metric_names import as_costs, quality_metric
 from torchbft.primitives.telemetry import RoundEnded
 
@@ -23,6 +25,13 @@ RISE = (0.5, 0.1)
 """A loss has risen if it has grown by this share and by this amount. Near 0, it is mostly noise."""
 NOISE_FACTOR = 2.5
 """In median changes from round to round, about two standard errors of a difference of the ends."""
+WORSE_SHARE, LOST_SHARE = 0.2, 0.02
+"""A model is getting worse once its cost is this far above its best, and it has lost this share of
+what it had gained."""
+SCATTER_ROUNDS = 10
+SCATTER_FACTOR = 2.5
+"""In mean second differences, about five standard deviations. The best round was a lucky one, and a
+mean, unlike a median, grows with such a dip."""
 
 
 class Trend(NamedTuple):
@@ -33,6 +42,18 @@ class Trend(NamedTuple):
     has_worsened: bool = False
 
 
+class OwnMetric(msgspec.Struct, frozen=True):
+    """The script's main figure of the agreed model: its ``latest`` value, and its ``best``."""
+
+    name: str
+    latest: float
+    best: float
+    best_round: int
+
+    def __str__(self) -> str:
+        return f"{self.name} {self.latest:.4g}; best {self.best:.4g}, in round {self.best_round:,}"
+
+
 @dataclass(frozen=True)
 class LearningCurve:
     """One quantity over the rounds.
@@ -41,12 +62,18 @@ class LearningCurve:
         values: Its first known value, and then those of the latest rounds, which may repeat it.
         costs: The same values, converted so that lower is better.
         is_sampled: Each value is from a single batch.
+        own: Its best round, if it measures the agreed model.
+        best_cost: The cost of that round.
+        has_levelled_off: That round is not one of the latest.
     """
 
     name: str
     values: Sequence[float]
     costs: Sequence[float]
     is_sampled: bool = False
+    own: OwnMetric | None = None
+    best_cost: float = math.inf
+    has_levelled_off: bool = False
 
     @property
     def recent_costs(self) -> Sequence[float]:
@@ -54,7 +81,7 @@ class LearningCurve:
         return self.costs[1:]
 
     def trend(self, *, is_finished: bool) -> Trend:
-        """Compare the end with the start. A run that goes on must also have improved recently."""
+        """Compare the end with the start, and with the best round."""
         costs = self.costs
         recent = range(1, len(costs))
         count = SMOOTHED if len(recent) >= 2 * SMOOTHED else 1
@@ -64,6 +91,11 @@ class LearningCurve:
         lately = f"{self._change(early, late)} in recent rounds"
         noise = self._noise()
 
+        if self.own is not None and self._is_past_its_best():
+            own = self.own
+            change = f"the {own.name} went from {own.best:.3g} to {own.latest:.3g}"
+            reason = f"it is getting worse: {change}, and round {own.best_round:,} was best"
+            return Trend("no", reason, has_worsened=True)
         for before, reason in ((costs[0], overall), (costs[early], lately)):
             limit = max(RISE[0] * abs(before), RISE[1], noise)
             if costs[late] == math.inf or (count > 1 and costs[late] - before > limit):
@@ -72,11 +104,23 @@ class LearningCurve:
             return Trend("unknown", f"{overall}, which is within its noise")
         if not _is_lower(costs[late], costs[0]):
             return Trend("no", f"it is no better than when first measured: {overall}")
-        if self.is_sampled or _is_lower(costs[late], costs[early]):
+        if not self.has_levelled_off:
             return Trend("yes", overall)
         if is_finished:
             return Trend("yes", f"{overall}, and has levelled off")
         return Trend("no", f"it has levelled off: {lately}")
+
+    def _is_past_its_best(self) -> bool:
+        finite = [each for each in self.recent_costs if each < math.inf]
+        changes = [after - before for before, after in pairwise(finite)]
+        bends = [abs(after - before) for before, after in pairwise(changes)]
+        if len(self.recent_costs) < 2 * SMOOTHED or not bends:
+            return False
+        best = self.best_cost
+        cost = min(self.costs[-SMOOTHED:])
+        scatter = SCATTER_FACTOR * statistics.fmean(bends[-SCATTER_ROUNDS:])
+        limits = WORSE_SHARE * abs(best), LOST_SHARE * (self.costs[0] - best), scatter
+        return cost - best > max(limits)
 
     def _change(self, before: int, after: int) -> str:
         about = "" if self.values[after] == self.values[-1] else "about "
@@ -121,14 +165,30 @@ def learning_curves(
     sources = [("loss", losses), (metric, named), ("training loss", trained)]
     sources.append(("judge's loss", judged))
     for name, by_round in sources:
-        recent = [by_round[ended.round] for ended in rounds if ended.round in by_round]
+        recent = [ended.round for ended in rounds if ended.round in by_round]
         if len(recent) < 2:
             continue
-        values = [by_round[min(by_round)], *recent]
-        costs = as_costs(name, values)
-        if is_reward and (
-            by_round is losses or by_round is trained
-        ):  # it is recorded as a negated loss
-            yield LearningCurve("reward", [0 - value for value in values], costs)
-        else:
-            yield LearningCurve(name, values, costs, is_sampled=by_round is judged)
+        cost_of = dict(zip(by_round, as_costs(name, [*by_round.values()]), strict=True))
+        shown = [min(by_round), *recent]
+        label, value_of = name, by_round
+        if is_reward and (by_round is losses or by_round is trained):  # recorded as a negated loss
+            label, value_of = "reward", {number: 0 - loss for number, loss in by_round.items()}
+        values, costs = [value_of[x] for x in shown], [cost_of[x] for x in shown]
+        if by_round is trained or by_round is judged:
+            yield LearningCurve(label, values, costs, is_sampled=by_round is judged)
+            continue
+        best = best_round(name, by_round)
+        own = OwnMetric(label, values[-1], value_of[best], best)
+        yield LearningCurve(label, values, costs, False, own, cost_of[best], best < recent[0])
+
+
+def best_round(name: str, by_round: Mapping[int, float]) -> int:
+    """Return the first round in which a metric had its best value."""
+    return min(zip(as_costs(name, [*by_round.values()]), by_round, strict=True))[1]
+
+
+def landmarks(by_round: Mapping[int, Mapping[str, float]]) -> set[int]:
+    """Return the rounds that a diagnosis needs however old they are: the first, and the best."""
+    names = by_round[max(by_round)] if by_round else ()
+    curves = ((x, {n: found[x] for n, found in by_round.items() if x in found}) for x in names)
+    return {*sorted(by_round)[:1], *(best_round(name, curve) for name, curve in curves)}

@@ -42,7 +42,8 @@ class NodeCollector(Collector):
     A metric has no sample until its first event, except for the byte counters, which leave out
     CometBFT's own traffic. The label ``outcome`` is ``counted`` or ``void``, ``evidence`` is
     ``true`` or ``false``, and ``plane`` is ``control`` or ``payload``. A health gauge is 1 for what
-    holds now, and its ``state`` is ``yes``, ``no``, ``partly`` or ``unknown``.
+    holds now, and its ``state`` is ``yes``, ``no``, ``partly`` or ``unknown``. That of ``run`` is
+    ``starting``, ``running``, ``stalled``, ``halted``, ``stopped`` or ``finished``.
     """
 
     def __init__(self, meter: Meter, health: Callable[[], Health | None] = lambda: None) -> None:
@@ -95,6 +96,9 @@ class NodeCollector(Collector):
 
 
 def _health_metrics(health: Health) -> Iterator[Metric]:
+    family = GaugeMetricFamily("torchbft_run", "What is the run doing?", labels=["state"])
+    family.add_metric([health.run.state], 1)
+    yield family
     for name, answer in (("learning", health.learning), ("protected", health.protected)):
         family = GaugeMetricFamily(f"torchbft_{name}", f"Is the run {name}?", labels=["state"])
         family.add_metric([answer.state], 1)

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import platform
@@ -13,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 
@@ -85,7 +87,7 @@ class _RoundStats:
     suspects: tuple[str, ...] | None = None
     delays: list[telemetry.Delay] = field(default_factory=list)
     had_outage: bool = False
-    """A relay failed or came back, so the round's times say nothing about the members."""
+    """A relay failed or came back, or the run stalled. So the round's times are not typical."""
 
     def is_complete(self, *, void: bool) -> bool:
         """Return whether this peer observed the whole round, so that its timings are valid."""
@@ -137,6 +139,7 @@ class TelemetryRecorder:
         self._writer = telemetry.TraceWriter(folder / "trace.jsonl")
         self.metrics = NodeCollector(meter, self.health.health)
         self._status_path = folder / "status.json"
+        self._delayed: asyncio.TimerHandle | None = None
         self._peer = peer
         self._meter = meter
         self._rounds: dict[int, _RoundStats] = {}
@@ -330,6 +333,11 @@ class TelemetryRecorder:
         self._ended_rounds.add(round_)
         complete = stats.is_complete(void=bool(void))
         phases = stats.phases() if complete else {}
+        trained = phases.get("train", 0.0)
+        if self.health.is_outage(waited := sum(phases.values()) - trained):
+            phases = {"train": trained, "stalled": waited}
+            complete = False
+            stats.had_outage = True
         for name, seconds in phases.items():
             self.write(
                 telemetry.PhaseTimed(at=time.time(), round=round_, name=name, seconds=seconds)
@@ -383,6 +391,7 @@ class TelemetryRecorder:
                 screened_out=screened_out,
                 judged_loss=stats.judged_loss,
                 symptoms=stats.advanced.symptoms if stats.advanced else (),
+                track_records=dict(stats.advanced.standings) if stats.advanced else {},
                 fits={
                     name: fit
                     for name, (number, fit) in self.fits.items()
@@ -395,20 +404,29 @@ class TelemetryRecorder:
     def update_status(self, *, force: bool = False, **fields: object) -> None:
         """Set fields of ``status.json`` and replace the file atomically.
 
-        Without ``force``, the write is skipped if the last one was under ``STATUS_SECONDS`` ago.
+        Without ``force``, the write is delayed until the last one is ``STATUS_SECONDS`` old.
         """
         self.status.update(fields)
         now = time.monotonic()
-        if not force and now < self._status_written + STATUS_SECONDS:
+        if not force and (delay := self._status_written + STATUS_SECONDS - now) > 0:
+            write = partial(self.update_status, force=True)
+            self._delayed = self._delayed or asyncio.get_running_loop().call_later(delay, write)
             return
+        self._cancel_delayed()
         self._status_written = now
         header = {"at": time.time(), "peer": self._peer, "pid": os.getpid(), "height": self.height}
         data = msgspec.json.encode(header | self.status)
         with suppress(OSError):
             swap_in(self._status_path, lambda draft: draft.write_bytes(data), is_durable=False)
 
+    def _cancel_delayed(self) -> None:
+        if self._delayed is not None:
+            self._delayed.cancel()
+            self._delayed = None
+
     def close(self) -> None:
         """Close the trace file."""
+        self._cancel_delayed()
         self._writer.close()
 
 

@@ -32,6 +32,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
         stop_quorum: Votes that end the run.
         threshold: How many faulty members the current round tolerates.
         validators: The members that vote in the current round.
+        has_lost_script: Its trainer has exited.
     """
 
     at: float = 0.0
@@ -56,6 +57,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     validators: tuple[str, ...] = ()
     contacts: tuple[MemberContact, ...] = ()
     relay_outage: RelayOutage | None = None
+    has_lost_script: bool = False
 
 
 def read_status(path: Path) -> PeerStatus | None:

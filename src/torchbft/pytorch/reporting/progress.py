@@ -114,7 +114,7 @@ class ProgressBar:
         if not self._enabled:
             return
         self._set(round + 1, loss)
-        self._fields["accepted"] = accepted and f"accepted {accepted}"
+        self._fields["accepted"] = accepted and f"counted {accepted}"
         if self._terminal:
             self._draw(round + 1)
         else:

@@ -104,6 +104,7 @@ async def _event_stream(monitor: RunMonitor, stop: threading.Event) -> AsyncIter
             version, now = snapshot.version, time.time()
             data = {
                 "panels": snapshot.panels,
+                "run": snapshot.run,
                 "seconds_left": snapshot.deadline and snapshot.deadline - now,
                 "seconds_quiet": snapshot.written_at and now - snapshot.written_at,
             }

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from torchbft.features.audit.view import audit_view
 from torchbft.features.credit.view import accounts_view
+from torchbft.node.telemetry.health import Health
 from torchbft.primitives.account_rows import AccountsSummary
 from torchbft.primitives.telemetry import (
     MemberAudited,
@@ -16,10 +17,10 @@ from torchbft.primitives.telemetry import (
     RoundEnded,
 )
 from torchbft.primitives.topology import are_neighbours
+from torchbft.report.contributions import Contribution, contributions
 from torchbft.report.dashboard.history import MAX_NAMES
 from torchbft.report.formatting import cell_style
-from torchbft.report.health import health_of
-from torchbft.report.run_view import STALE_SECONDS, RunView, round_cells
+from torchbft.report.run_view import RunView, round_cells
 from torchbft.report.standings import standings_view
 
 _ROLES = {(True, True): "trains, votes", (True, False): "trains", (False, True): "votes"}
@@ -52,12 +53,13 @@ def without_ended_peers(view: RunView) -> RunView:
 
 
 def member_table(
-    view: RunView, rosters: Mapping[str, RosterChanged]
+    view: RunView, health: Health, rosters: Mapping[str, RosterChanged]
 ) -> dict[str, dict[str, Entry]]:
     """Return the entries of each present and former member, by name and column.
 
     Args:
         view: The run's traces and status files.
+        health: Its diagnosis.
         rosters: The latest roster in each trace. Without any, the run file supplies the roles.
     """
     current, last = without_ended_peers(view), view.agreed(view.last_round)
@@ -65,15 +67,21 @@ def member_table(
     audits, accounts = audit_view(current).summary, accounts_view(current)
     audited = {one.name: one for one in audits.members} if audits else {}
     steps, links = _steps(view, last), _links(current)
-    found = {finding.member: finding.code for finding in health_of(view).findings}
+    found = {finding.member: finding.code for finding in health.findings}
+    shares = contributions(view, health)
+    down = {name for name, peer in view.peers.items() if peer.is_dead and not view.end}
+    down |= {*health.run.missing}
     table = {}
     for name in sorted({*roles, *standings, *view.members_of(last)})[:MAX_NAMES]:
         role, standing = roles.get(name), standings.get(name)
         has_left = standing is not None and standing.has_left
+        own = shares.get(name, Contribution(None, None, ()))
         row = table[name] = {
+            "share": Entry(own.share_text or "–"),
+            "track record": Entry(own.record_text or "–"),
             "role": Entry(_ROLES.get((role.contributor, role.validator), "–") if role else "–"),
             "standing": _LEFT_OUT.get(found.get(name, ""))
-            or _standing(standing, audited.get(name)),
+            or _standing(standing, audited.get(name), is_down=name in down),
             "connection": Entry() if has_left else _connection(view, name, roles, links),
             "steps": steps.get(name, Entry()),
         }
@@ -92,8 +100,12 @@ def _roles(view: RunView, rosters: Mapping[str, RosterChanged]) -> dict[str, Mem
     return {m.name: MemberRoles(m.name, m.contributor, m.validator, m.host) for m in founders}
 
 
-def _standing(standing: MemberStanding | None, audited: MemberAudited | None) -> Entry:
+def _standing(
+    standing: MemberStanding | None, audited: MemberAudited | None, *, is_down: bool
+) -> Entry:
     """Only a failed check gets a warning colour. A slow member can be suspended without one."""
+    if is_down and (standing is None or standing.status == "active"):
+        return Entry("down", tone="warn")
     if standing is None:
         return Entry()
     status, tone = standing.status, "ok" if standing.status == "active" else "idle"
@@ -105,10 +117,9 @@ def _standing(standing: MemberStanding | None, audited: MemberAudited | None) ->
 
 
 def _links(view: RunView) -> dict[str, set[str]]:
-    """Return the connections of each local node, except those that have fallen silent."""
-    statuses = {name: p.status for name, p in view.peers.items() if p.status and not p.ended}
-    oldest = max((status.at for status in statuses.values()), default=0.0) - STALE_SECONDS
-    return {name: {*status.connected} for name, status in statuses.items() if status.at >= oldest}
+    """Return the connections of each local node that is up."""
+    live = (peer for peer in view.peers.values() if peer.is_running and not peer.ended)
+    return {peer.name: {*peer.status.connected} for peer in live if peer.status}
 
 
 def _connection(
@@ -124,6 +135,8 @@ def _connection(
     )
     if local and local.ended:
         text = local.ended.status
+    elif local and local.is_dead:
+        text = "not running"
     elif any(name in links[other] for other in others):
         text = "connected"
     elif not others:

@@ -22,7 +22,8 @@ from torchbft.primitives.telemetry import (
 )
 from torchbft.primitives.wording import format_count, format_estimate
 from torchbft.report.dashboard.history import RunHistory
-from torchbft.report.dashboard.members import lacks_steps, member_table, without_ended_peers
+from torchbft.report.dashboard.members import lacks_steps, member_table
+from torchbft.report.health import health_of, state_of
 from torchbft.report.html import render
 from torchbft.report.rehearsal import SUMMARY_FILE
 from torchbft.report.run_view import RunFollower
@@ -56,12 +57,14 @@ class PanelSnapshot:
         panels: HTML, in which all text from peers is escaped.
         deadline: Unix time at which the current wait times out.
         written_at: Unix time of the newest record or status, or None if none is to be expected.
+        run: Changes when another run takes the directory.
     """
 
     version: int = 0
     panels: str = ""
     deadline: float | None = None
     written_at: float | None = None
+    run: str = ""
 
 
 class _BoundedFollower(RunFollower):
@@ -196,14 +199,15 @@ class RunMonitor:
         follower, view, history = self._follower, self._follower.view, self.history
         statuses = [peer.status for peer in view.peers.values() if peer.status]
         metrics = [reader.offset for reader in follower.metrics.values()]
-        running = [peer.is_running for peer in view.peers.values()]
+        running = [(peer.is_running, peer.damage) for peer in view.peers.values()]
         has_summary = (view.run_dir / SUMMARY_FILE).exists()
         files = dict(follower.offsets), metrics, has_summary
-        shown = files, running, statuses, view.spec_problem, is_loading
+        state = state_of(view)  # a run stalls without any change to its files
+        shown = files, running, statuses, view.spec_problem, is_loading, state
         if shown == self._shown:
             return
         self._shown = shown
-        phase, waiting_for, deadline = without_ended_peers(view).current_phase()
+        phase, waiting_for, deadline = view.current_phase()
         last = history.numbers[-1] if history.numbers else -1
         used = last + 1
         if view.spec is not None:
@@ -223,7 +227,7 @@ class RunMonitor:
             speed=measure_throughput(view, used),
             format_count=format_count,
             format_estimate=format_estimate,
-            members=member_table(view, follower.rosters),
+            members=member_table(view, health_of(view), follower.rosters),
             departed=_departed(follower),
             void_rounds=history.void_rounds,
             all_rounds=len(history.numbers),
@@ -231,7 +235,9 @@ class RunMonitor:
             loaded=sum(follower.offsets.values()) / total if is_loading else None,
         )
         written_at = None if view.end or is_loading else max(self._write_times(), default=None)
-        self.snapshot = PanelSnapshot(self.snapshot.version + 1, panels, deadline, written_at)
+        deadline = None if state.is_stuck else deadline
+        run = f"{view.spec.run_id.hex() if view.spec else ''}/{self._run_file[0]}"
+        self.snapshot = PanelSnapshot(self.snapshot.version + 1, panels, deadline, written_at, run)
 
     def _write_times(self) -> Iterator[float]:
         for peer in self._follower.view.peers.values():

@@ -15,7 +15,7 @@ Shape suffixes: P columns, R rows of the model.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from typing import Annotated
 
@@ -40,7 +40,7 @@ from torchbft.tensors.matrix.columns import Columns
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.step.outer_step import Aggregate
 from torchbft.tensors.step.rounding import read_rounded, rounded_bytes, write_rounded
-from torchbft.tensors.step.track_record import symptoms
+from torchbft.tensors.step.track_record import rounded_standings, symptoms
 
 MAX_HEADER_BYTES = 128 * 1024
 """Enough for the most tensors, and for the most members with the longest names."""
@@ -57,12 +57,14 @@ class Advanced:
         refused_by_norm: Peers whose update was dropped for being too far from the median.
         norms: The Euclidean norm of each update.
         symptoms: What the track record finds wrong after the round.
+        standings: Each member's standing in the track record, rounded.
     """
 
     weights: Mapping[PeerId, float]
     refused_by_norm: tuple[PeerId, ...]
     norms: Mapping[PeerId, float]
     symptoms: tuple[Symptom, ...] = ()
+    standings: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, eq=False)
@@ -201,6 +203,7 @@ class AggregateCodec:
                 tuple(PeerId(name) for name, _, _, is_rejected in header.members if is_rejected),
                 {PeerId(name): norm for name, _, norm, _ in header.members},
                 (*symptoms(statistics.records),),
+                rounded_standings(statistics.records),
             ),
             decays,
         )

@@ -47,7 +47,7 @@ def test_progress_shows_on_a_terminal_or_on_request(
 ) -> None:  # fmt: skip
     monkeypatch.setattr("sys.stderr", output := stream())
     report_two_rounds(model, points, progress=progress)
-    for text in ("2/2 rounds", "loss 3", "accepted 1/1"):
+    for text in ("2/2 rounds", "loss 3", "counted 1/1"):
         assert (text in output.getvalue()) == shown
 
 

@@ -152,7 +152,7 @@ class GossipHost:
             control = await self._connect(stack)
             stack.callback(self._losses.remove_files)
             stack.callback(self._effects.stop)
-            self._loop.add_signal_handler(signal.SIGTERM, self._stop, "received SIGTERM")
+            self._loop.add_signal_handler(signal.SIGTERM, self._stop, telemetry.INTERRUPTED)
             self._port.begin()
             self._jobs.open()
             self._effects.start(machine, control, self._handlers(), {LOG: log})
@@ -378,6 +378,8 @@ class GossipHost:
             self._port.disconnected()
             self._jobs.close()
             self._lock.allow_takeover()
+            if not self._outcome.done():
+                self._trace.recorder.update_status(force=True, has_lost_script=True)
             self._release_closing_node()
         elif isinstance(delivery.message, ipc.NamedMetrics):
             append_record(self._folder, delivery.message.as_report(self._me))

@@ -87,23 +87,24 @@ const LOG_AXIS = {
 };
 
 // The axis is linear for a reward, and for a loss that is zero or negative.
-function isLossLogarithmic(data) {
+function isLossLogarithmic(data, hasLoss) {
   const box = document.getElementById("log-loss");
-  const isPossible = !data.reward && ![...data.loss, ...data.train_loss].some((value) => value != null && value <= 0);
+  const isPossible = hasLoss && !data.reward && ![...data.loss, ...data.train_loss].some((value) => value != null && value <= 0);
   box.parentElement.hidden = !isPossible;
   return box.checked && isPossible;
 }
 
 function create(element, format, lines, isLog, onSelect) {
   const hasAccuracy = lines.some(([key]) => key === "accuracy");
-  const hasMetric = lines.some(([key]) => key === "metric");
+  const scaleOf = (key) => (lines.length > 1 && SIDE_SCALES[key]) || "y"; // a lone line has the main axis
+  const hasMetric = lines.some(([key]) => scaleOf(key) === "metric");
   const series = lines.map(([key, label, name]) => ({
     label,
     stroke: colour(name),
     width: 1.75,
     spanGaps: true,
     points: { show: (plot) => plot.data[0].length < 25, size: 4, fill: colour(name) },
-    scale: SIDE_SCALES[key] ?? "y",
+    scale: scaleOf(key),
     value: legendValue(key === "accuracy" ? percent : format),
   }));
   const select = (plot) => {
@@ -134,13 +135,14 @@ function create(element, format, lines, isLog, onSelect) {
 export function drawCharts(data, metric, onSelect) {
   const has = (key) => data[key].some((value) => value != null);
   const showsMetric = has("metric") && !has("accuracy");
+  const hasLoss = has("loss") || has("train_loss");
   const title = data.reward ? "Reward" : "Loss";
-  document.getElementById("loss-title").textContent = showsMetric ? `${title} and ${metric}` : title;
+  document.getElementById("loss-title").textContent = !showsMetric ? title : hasLoss ? `${title} and ${metric}` : metric;
   for (const [id, [format, all]] of Object.entries(data.reward ? REWARD_CHARTS : CHARTS)) {
     const element = document.getElementById(id);
     const lines = all.filter(([key]) => has(key));
     if (id === "loss" && showsMetric) lines.push(["metric", metric, "c2"]);
-    const isLog = id === "loss" && isLossLogarithmic(data);
+    const isLog = id === "loss" && isLossLogarithmic(data, hasLoss);
     element.dataset.scale = isLog ? "log" : "linear";
     const look = JSON.stringify([lines, isLog, colour("ink"), element.clientWidth]);
     element.classList.toggle("empty", !lines.length);

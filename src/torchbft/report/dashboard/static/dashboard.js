@@ -5,7 +5,7 @@ import { columnsThatFit, drawMatrix, listenToMatrix } from "./matrix.js";
 const LATEST = 50, QUIET_SECONDS = 30;
 const byId = (id) => document.getElementById(id);
 const shown = new Map();
-let range = {}, isLoading = false, isStale = false, times = {};
+let range = {}, isLoading = false, isStale = false, times = {}, shownRun;
 
 // The server has escaped all text in this markup, and the page's policy forbids inline scripts.
 function showPanels(html) {
@@ -88,9 +88,16 @@ matchMedia("(prefers-color-scheme: dark)").addEventListener("change", loadRounds
 setInterval(showClock, 500);
 
 const events = new EventSource("events");
-events.addEventListener("error", () => showConnection("disconnected", "lost"));
+events.addEventListener("error", () => {
+  times = {};
+  document.body.classList.add("outdated");
+  showConnection("disconnected", "lost");
+});
 events.addEventListener("message", (event) => {
-  const { panels, ...rest } = JSON.parse(event.data);
+  const { panels, run, ...rest } = JSON.parse(event.data);
+  if (run !== shownRun) setRange({}, "all");
+  shownRun = run;
+  document.body.classList.remove("outdated");
   times = { ...rest, at: performance.now() };
   showPanels(panels);
   showClock();
