@@ -5,9 +5,9 @@
 
 The jobs and DIR are those of sites.py, and torchbft has the defaults for private data. A fault
 begins in the first round or in the middle of the run. Its cost is in points against the three other
-sites alone, as the mean and the worst of the jobs. The same run without a track record stands
-beside it. A fault is named if its site has a finding within five rounds. The thresholds were chosen
-on seeds below 12.
+sites alone, as the mean and the worst of the jobs other than masks. The same run without a track
+record stands beside it. A fault is named if its site has a finding within five rounds. The
+thresholds were chosen on seeds below 12.
 
 Each run is stored as it ends, so an interrupted benchmark resumes.
 """
@@ -34,6 +34,8 @@ FAULTS = [
     *((attack, False) for attack in ATTACKS if attack != "reverse"),
 ]
 COSTLY = 1.0
+FRAGILE = "masks"
+"""This job can lose everything, which would hide the others in a mean."""
 
 Runs = Mapping[tuple[str, int], Mapping[str, Any]]
 """One fault's results, by job and seed."""
@@ -61,19 +63,23 @@ def summarize(runs: Runs, references: Mapping[tuple[str, int], float]) -> dict[s
     }
 
 
+def _mean_and_worst(costs: Mapping[str, float]) -> str:
+    usual = [cost for job, cost in costs.items() if job != FRAGILE]
+    return f"{fmean(usual):.1f}, {max(usual):.1f}" if usual else ""
+
+
 def table(found: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
     """Yield the lines of a Markdown table."""
     yield (
-        "| Fault | Cost | Without the record | Named | With the right cause | Costly runs named"
-        " | An honest site named | Rounds out: faulty, honest |"
+        f"| Fault | Cost | Without the record | On `{FRAGILE}` | Named | With the right cause"
+        " | Costly runs named | An honest site named | Rounds out: faulty, honest |"
     )
-    yield "|---" * 8 + "|"
+    yield "|---" * 9 + "|"
     for fault, row in found.items():
         cells = [
-            *(
-                f"{fmean(row[key].values()):.1f}, {max(row[key].values()):.1f}"
-                for key in ("cost", "cost_without_record")
-            ),
+            _mean_and_worst(row["cost"]),
+            _mean_and_worst(row["cost_without_record"]),
+            f"{row['cost'][FRAGILE]:.0f}" if FRAGILE in row["cost"] else "",
             f"{row['named']} of {row['runs']}",
             row["right_cause"],
             f"{row['costly_named']} of {row['costly']}",

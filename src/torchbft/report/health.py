@@ -30,7 +30,7 @@ def health_of(view: RunView, verdict: Verdict | None = None) -> Health:
 
     It rests on the traces, so that all views agree. A verdict adds its standings and its problems.
     """
-    if view.spec is None:
+    if (run := view.spec) is None:
         unknown = HealthAnswer("unknown", "the run file cannot be read")
         return Health(state_of(view), unknown, unknown)
     if view.last_round < 0:
@@ -45,7 +45,7 @@ def health_of(view: RunView, verdict: Verdict | None = None) -> Health:
     measured = sorted({number for peer in peers for number in peer.metrics})
     live = {peer.name: peer.status for peer in peers if peer.is_running and peer.status}
     symptoms = RunSymptoms(
-        view.spec,
+        run,
         rounds,
         {number: statistics.median(losses) for number, losses in evaluated.items()},
         screening_view(view, verdict),
@@ -60,7 +60,7 @@ def health_of(view: RunView, verdict: Verdict | None = None) -> Health:
         _damage(view, verdict),
     )
     health = diagnose(symptoms)
-    if error := unstarted_error(view.run_dir, view.spec):
+    if error := unstarted_error(view.run_dir, run):
         note = Finding("not-started", f"{error.what}; {error.hint}", needs_action=False)
         return replace(health, findings=(note, *health.findings))
     return health
