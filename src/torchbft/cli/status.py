@@ -150,7 +150,8 @@ def _print_server(run: RunSpec | None, serving: dict[str, Any] | None, *, as_jso
 
 def _check_claims(view: RunView) -> Verdict | None:
     """Verify the ledger if a trace claims proof of a fault. Otherwise it is not worth the time."""
-    if not has_claim_of_proof(view):
+    is_convicting = any(one.status == "convicted" for one in standings_view(view).values())
+    if not (is_convicting or has_claim_of_proof(view)):
         return None
     print_status("a trace claims that there is evidence against a peer; verifying the ledger")
     from torchbft.verify.run import verify_ledger

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 import time
 from collections import defaultdict
@@ -32,7 +33,8 @@ def health_of(view: RunView, verdict: Verdict | None = None) -> Health:
     """
     if (run := view.spec) is None:
         unknown = HealthAnswer("unknown", "the run file cannot be read")
-        return Health(state_of(view), unknown, unknown)
+        unreadable = Finding("no-run-file", f"the run file cannot be read: {view.spec_problem}")
+        return Health(state_of(view), unknown, unknown, (unreadable,))
     if view.last_round < 0:
         view = view.with_verdict(verdict)
     counted = view.rounds()
@@ -69,7 +71,11 @@ def health_of(view: RunView, verdict: Verdict | None = None) -> Health:
 def state_of(view: RunView) -> RunState:
     """Return what the run is doing, without the rest of its diagnosis."""
     if view.spec is None:
-        return RunState("dead" if view.is_dead else "running")
+        if view.end is not None and view.end.status == "finished":
+            return RunState("finished")
+        if any(peer.is_running for peer in view.peers.values()):
+            return RunState("running")
+        return RunState("dead" if view.peers else "starting")
     return run_state(view.spec, view.rounds()[-WINDOW:], _end(view, None), _presence(view))
 
 
@@ -112,8 +118,12 @@ def _with_median_judged_loss(view: RunView, ended: RoundEnded) -> RoundEnded:
 def _own_metrics(view: RunView, number: int) -> dict[str, float]:
     """Return the median of each metric that the local members have measured after a round."""
     found = defaultdict(list)
+    undefined: dict[str, float] = {}
     for peer in view.peers.values():
-        own = peer.metrics[number].sites.get(peer.name, {}) if number in peer.metrics else {}
-        for name, value in own.items():
-            found[name].append(value)
-    return {name: statistics.median(values) for name, values in found.items()}
+        if (record := peer.metrics.get(number)) is not None:
+            undefined |= {
+                x: math.nan for x, sites in record.undefined.items() if peer.name in sites
+            }
+            for name, value in record.sites.get(peer.name, {}).items():
+                found[name].append(value)
+    return undefined | {name: statistics.median(values) for name, values in found.items()}

@@ -1,5 +1,6 @@
 """The diagnosis of a run, and its agreement across the views."""
 
+import math
 import random
 
 import msgspec
@@ -167,6 +168,8 @@ def learning(values, *, name="", field="", window=20, end=None):
         ("val_perplexity", [30, 20, 10], "yes"),
         ("macro_f1", [0.5, 0.6, 0.7], "yes"),
         ("epoch", [1, 2, 3], "unknown"),
+        ("mae", [3, 2, math.nan], "no"),
+        ("auc", [math.nan] * 3, "unknown"),
     ],
 )
 def test_learning_follows_a_metric_whose_direction_is_known(name, values, state):

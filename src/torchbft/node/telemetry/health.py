@@ -259,10 +259,11 @@ def _learning(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
         return answer, f"Lower the learning rate{corrections_advice(seen.run)}"
     if not seen.curves:
         reason = "too few rounds"
-        if seen.without_script:
+        if seen.without_script and not seen.end:
             reason = "its script has exited"
         elif len(seen.rounds) > STREAK and not seen.losses:
-            reason = "nothing is measured; return a loss or an accuracy from swarm.on_round"
+            known = "no metric's direction is known" if seen.metrics else "nothing is measured"
+            reason = f"{known}; return a loss or an accuracy from swarm.on_round"
         return HealthAnswer("unknown", reason), ""
     trend = overall_trend(seen.curves, is_finished=seen.end is not None)
     remedy = "Lower the learning rate, and go on with torchbft continue --best"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Mapping
@@ -60,8 +61,8 @@ class HealthWatch:
 
     def add_metrics(self, round_: int, values: Mapping[str, float | None]) -> None:
         """Take note of this member's named metrics."""
-        finite = {name: value for name, value in values.items() if value is not None}
-        self._metrics[round_] = {**self._metrics.get(round_, {}), **finite}
+        known = {name: math.nan if value is None else value for name, value in values.items()}
+        self._metrics[round_] = {**self._metrics.get(round_, {}), **known}
         _forget_old(self._metrics)
 
     def health(self) -> Health | None:

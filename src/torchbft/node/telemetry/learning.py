@@ -157,7 +157,11 @@ def learning_curves(
     is_reward: bool,
 ) -> Iterator[LearningCurve]:
     """Yield the curves that have two values in ``rounds``, best first. See ``RunSymptoms``."""
-    metric = quality_metric(metrics[max(metrics)] if metrics else ()) or ""
+    defined = {
+        x for found in metrics.values() for x, value in found.items() if math.isfinite(value)
+    }
+    latest = metrics[max(metrics)] if metrics else ()
+    metric = quality_metric(name for name in latest if name in defined) or ""
     named = {number: found[metric] for number, found in metrics.items() if metric in found}
     known = [first_round, *rounds] if first_round else rounds
     trained = {x.round: x.train_loss for x in known if x.train_loss is not None}

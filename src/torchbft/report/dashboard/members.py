@@ -38,7 +38,7 @@ class Entry:
 
 _LEFT_OUT = {
     "harmful": Entry("left out", "looks harmful", "warn"),
-    "opposed": Entry("left out", "its updates oppose the others'", "warn"),
+    "opposed": Entry("left out", tone="warn"),
     "different": Entry("left out", "its updates are unusual", "idle"),
 }
 

@@ -56,8 +56,8 @@ def standing(record: MemberRecord) -> float:
 
 
 def rounded_standings(records: Sequence[MemberRecord]) -> dict[str, float]:
-    """Return each member's standing, as the views show it."""
-    return {record.name: round(standing(record), 2) for record in records}
+    """Return the standing of each member that has been compared, as the views show it."""
+    return {record.name: round(standing(record), 2) for record in records if record.weight}
 
 
 def opposed_members(records: Sequence[MemberRecord]) -> list[str]:
