@@ -19,7 +19,6 @@ from dashboard_page import dashboard_page, needs_chromium
 from torchbft.cli.main import main
 from torchbft.local.swarm import SwarmPlan, create_script_run
 from torchbft.net.ports import free_ports
-from torchbft.node.telemetry.run_state import STALL_SECONDS
 from torchbft.primitives.runspec import Data
 from torchbft.report.answers import time_shares
 from torchbft.report.run_view import load_run_view
@@ -212,10 +211,8 @@ def test_members_die_and_return(run_of):
     assert "accuracy" in views.dashboard.inner_text("[data-panel=tiles] .tile")
     assert "accuracy" in views.dashboard.inner_text("#loss-title")
     assert views.report.locator("#progress svg[aria-label='accuracy per round']").is_visible()
-    speed = measure_throughput(load_run_view(members.directory), 0).samples_per_second
 
     members.kill("peer-3", "peer-4")
-    outage = time.monotonic()
     views.expect(STALLED)
     assert "2 of 4 members are up, and 3 are needed; missing: peer-3, peer-4" in views.status()
     assert not any(views.has_forecast())
@@ -227,7 +224,6 @@ def test_members_die_and_return(run_of):
     assert "connected" not in views.dashboard.inner_text("[data-panel=members]")
 
     members.signal_nodes(signal.SIGCONT, "peer-1", "peer-2")
-    time.sleep(max(outage + STALL_SECONDS + 10 * 128 * 4 / speed - time.monotonic(), 0))
     members.start("peer-3", "peer-4")
     members.play(8)
     views.expect(RUNNING)

@@ -150,8 +150,8 @@ def _print_server(run: RunSpec | None, serving: dict[str, Any] | None, *, as_jso
 
 def _check_claims(view: RunView) -> Verdict | None:
     """Verify the ledger if a trace claims proof of a fault. Otherwise it is not worth the time."""
-    is_convicting = any(one.status == "convicted" for one in standings_view(view).values())
-    if not (is_convicting or has_claim_of_proof(view)):
+    statuses = {one.status for one in standings_view(view).values()}
+    if statuses.isdisjoint(("convicted", "suspended")) and not has_claim_of_proof(view):
         return None
     print_status("a trace claims that there is evidence against a peer; verifying the ledger")
     from torchbft.verify.run import verify_ledger
@@ -187,7 +187,7 @@ def status_data(view: RunView, now: float, verdict: Verdict | None = None) -> di
         "audits": audit_view(view).summary,
         "screening": screening_view(view),
         "metrics": metrics and {**asdict(metrics), "summary": metrics.summary},
-        "standings": standings_view(view),
+        "standings": standings_view(view, verdict),
         "end": view.end,
         "gossip": gossip_view(view),
         "run_file_problem": view.spec_problem,

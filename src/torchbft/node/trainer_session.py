@@ -20,6 +20,7 @@ from torchbft.node.telemetry.events import NodeStarted, StatusChanged, UpdateSto
 from torchbft.node.trainer_port import TrainingAssignment
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import Round
+from torchbft.primitives.telemetry import LEFT
 from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.ledger.assignment import Assignment, sample_count, sample_indices
 from torchbft.protocols.round.ledger.events import CommitmentsClosed
@@ -174,7 +175,7 @@ class TrainerSession:
             case ipc.JobDone():
                 node.jobs.on_done(message, delivery.take())
             case ipc.Leave() if not lifecycle.is_over:
-                lifecycle.stop("this peer left")
+                lifecycle.stop(LEFT)
 
     def _on_hello(self, encoded: memoryview, *, has_weights: bool) -> None:
         node = self._node

@@ -219,7 +219,7 @@ class RoundEnded(Record, frozen=True, tag="round"):
     symptoms: tuple[Symptom, ...] = ()
     """What the track record finds wrong after this round. Empty unless this peer applied it."""
     track_records: dict[str, Annotated[float, msgspec.Meta(ge=-1e30, le=1e30)]] = {}
-    """Each member's standing in it: about 1 if nothing speaks against it, and -1 if reversed."""
+    """Each member's standing in it: 1 if nothing speaks against it, and -1 if reversed."""
     fits: dict[str, Fit] = {}
     """What each judge reported about the model from which the round started."""
 
@@ -340,6 +340,8 @@ NOT_JOINED = "not-joined-yet"
 """The reason for an absence between a member's admission by vote and its first accepted update."""
 INTERRUPTED = "it was interrupted"
 """``RunEnded.reason`` after SIGTERM, which is also how Ctrl-C and ``leave`` reach a node."""
+LEFT = "this peer left"
+"""``RunEnded.reason`` of a member whose script has left the run, by choice or by an error."""
 SEAT_ENDED = "this member's seat has ended"
 """``RunEnded.reason`` of a member that gave up its seat, or lost it without a vote."""
 VOTED_OUT = "this member left the run by the members' votes"

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
+
+# A status file is unsigned, and the user may paste its advice into a shell.
+_Key = Annotated[str, msgspec.Meta(pattern=r"^((training|outer)\.\w+|aggregation\.codec)\Z")]
+_Value = Annotated[str, msgspec.Meta(pattern=r"^[\w.:=,+-]+\Z")]
 
 
 class TimeUse(msgspec.Struct, frozen=True):
@@ -15,7 +21,7 @@ class TimeUse(msgspec.Struct, frozen=True):
     """
 
     seconds: dict[str, float]
-    settings: dict[str, str]
+    settings: dict[_Key, _Value]
     rounds: int
 
     def describe(self, *, has_ended: bool = False) -> str:

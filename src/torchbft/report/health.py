@@ -100,6 +100,7 @@ def _presence(view: RunView) -> Presence:
         max((*ends, *(peer.locked_at for peer in live)), default=0.0),
         confirmed(view, lambda status: status.contacts) or (),
         view.current_phase()[1],
+        len(view.peers),
     )
 
 

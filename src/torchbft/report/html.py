@@ -60,13 +60,14 @@ def render(
         '<!doctype html>'
     """
     health = health_of(view, verdict)
-    last_traced, view = view.last_round, view.with_verdict(verdict)
+    traced, view = view, view.with_verdict(verdict)
     matrix, costs = view.matrix(), view.costs()
     latest = [peer.last_evaluation for peer in view.peers.values() if peer.last_evaluation]
     rule = view.spec.aggregation.rule if view.spec else view.started.rule if view.started else ""
     gossip = gossip_view(view, summary.demo_attackers(view))
     rehearsal = load_rehearsal(view.run_dir)
-    left_out = answers.left_out(view, matrix)
+    whole = traced if gossip else view  # a gossip run's ledger has only its closing round
+    whole_matrix = whole.matrix() if gossip else matrix
     training_charts = _training_charts(view)
     by_site = metric_charts(view)
     rollouts = rollout_charts(view, verdict)
@@ -79,13 +80,15 @@ def render(
         view=view,
         verdict=verdict,
         health=health,
-        contributions=contributions(view, health),
+        contributions=contributions(whole, health),
+        outcomes=whole_matrix,
+        outcome_rounds=range(whole.last_round + 1)[-MAX_MATRIX_ROUNDS:],
         rehearsal=rehearsal,
         payoff=answers.payoff(view, rehearsal),
-        left_out=left_out,
-        who_was_left_out=answers.who_was_left_out(view, left_out),
+        left_out=answers.left_out(view, matrix),
+        who_was_left_out=answers.who_was_left_out(whole, answers.left_out(whole, whole_matrix)),
         rejected_rounds=answers.rejected_rounds(view),
-        time_shares=answers.time_shares(view),
+        time_shares=answers.time_shares(whole),
         headline_charts=(rollouts or headline)[:HEADLINE_CHARTS],
         matrix=matrix,
         matrix_rounds=view.rounds()[-MAX_MATRIX_ROUNDS:],
@@ -94,7 +97,7 @@ def render(
         loss=median(evaluation.loss for evaluation in latest),
         accuracy=median(evaluation.accuracy for evaluation in latest),
         is_verified=view.ledger is not None,
-        last_traced=last_traced,
+        last_traced=traced.last_round,
         accusations=ledger_accusations(verdict),
         reports=unverified_reports(view, verdict),
         unsigned_weights=summary.rounds_with_unsigned_weights(matrix),

@@ -476,6 +476,7 @@ class RunView:
             void=False,
             accepted=tuple(sorted(weights)),
             weights=weights,
+            consensus_seconds=median(x.consensus_seconds for x in self.round_records(number)),
             symptoms=self._gossip_symptoms(number),
         )
 

@@ -221,6 +221,7 @@ def test_a_node_remembers_the_best_round_of_a_long_run():
         (3, 29, 5, "running"),
         (4, 31, 5, "stalled"),
         (4, 9999, 1, "running"),
+        (4, 31, 2, "stalled"),
         (2, 0, 5, "stalled"),
         (2, 1, 0, "starting"),
         (2, 31, 0, "stalled"),

@@ -1,16 +1,20 @@
 """A ``RunView`` takes outcomes by plurality over the traces, and costs as medians."""
 
+import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
 
 from checks import raises
+from run_directories import write_peer
 from torchbft.features.screening.view import screening_view
-from torchbft.node.telemetry.status import PeerStatus
+from torchbft.node.telemetry.status import PeerStatus, read_status
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.runspec import dump_run
 from torchbft.primitives.screening_counts import ScreeningSummary
 from torchbft.primitives.telemetry import (
     Accused,
@@ -21,6 +25,8 @@ from torchbft.primitives.telemetry import (
     RunStarted,
     TraceWriter,
 )
+from torchbft.pytorch.solo import local_run
+from torchbft.report import health
 from torchbft.report.accusations import unverified_reports
 from torchbft.report.html import render
 from torchbft.report.run_view import (
@@ -290,3 +296,31 @@ def test_one_forged_status_chooses_no_standing(make_run, count, forged_height):
             status = {"height": forged_height, "standings": convicted}
         (run_dir / "peers" / name / "status.json").write_bytes(msgspec.json.encode(status))
     assert standings_view(load_run_view(run_dir)) == (honest if count > 2 else {})
+
+
+def test_a_gossip_run_stalls_when_no_round_ends(tmp_path, keep_running, monkeypatch):
+    spec = local_run(4, gossip={"topology": "complete"})
+    (tmp_path / "run.toml").write_text(dump_run(spec))
+    now = time.time()
+    rounds = [RoundEnded(at=now + n, round=n, void=False, consensus_seconds=0.1) for n in range(3)]
+    write_peer(tmp_path, spec.members[0].name, rounds)
+    keep_running(tmp_path, spec.members[0].name)
+    view = load_run_view(tmp_path)
+    for seconds, state in (5, "running"), (60, "stalled"):
+        monkeypatch.setattr(health, "time", SimpleNamespace(time=lambda: now + seconds))  # noqa: B023
+        assert health.state_of(view).state == state
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_read"),
+    [
+        ({"aggregation.codec": "mask:parts=1,bits=2", "outer.momentum": "0.9"}, True),
+        ({"aggregation.rule": "mean"}, False),
+        ({"training.inner_steps": "1; rm x"}, False),
+    ],
+)
+def test_a_status_file_advises_only_settings_for_speed(tmp_path, settings, is_read):
+    path = tmp_path / "status.json"
+    use = {"seconds": {}, "settings": settings, "rounds": 1}
+    path.write_bytes(msgspec.json.encode({"time_use": use}))
+    assert (read_status(path) is not None) == is_read

@@ -336,7 +336,8 @@ def _left_out(seen: RunSymptoms, name: str) -> Iterator[Finding]:
         counts += ", wholly or mostly"
     is_suspected = harmful >= max(MIN_LEFT_OUT, HARMFUL_SHARE * len(sent))
     remedy = different_data_advice(seen.run)
-    advice = ". ".join(filter(None, (_who_left_out(unused, name), remedy, _removal(seen, name))))
+    removal = _removal(seen, name) if is_suspected else ""
+    advice = ". ".join(filter(None, (_who_left_out(unused, name), remedy, removal)))
     if is_suspected and len(unused) < len(sent) and _has_converged(seen):
         looks = "It may be harmful, but once the loss is flat, this also happens to honest members"
         yield Finding("left-out", f"{counts}. {looks}. {advice}", name, needs_action=False)

@@ -10,7 +10,7 @@ from typing import Any
 
 from torchbft.node.telemetry.health import Health, RunSymptoms, diagnose
 from torchbft.node.telemetry.learning import landmarks
-from torchbft.node.telemetry.run_state import Presence, round_durations, stall_limit
+from torchbft.node.telemetry.run_state import Presence, round_durations, run_state, stall_limit
 from torchbft.primitives import telemetry
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.shares import WINDOW
@@ -67,15 +67,23 @@ class HealthWatch:
 
     def health(self) -> Health | None:
         """Return the diagnosis at this moment, or None before the run has started."""
+        return self._diagnose(self._presence())
+
+    def lacks_quorum(self) -> bool:
+        """Return whether a run that has begun has too few validators up."""
+        if self.run is None or not self._rounds:
+            return False
+        return bool(run_state(self.run, [*self._rounds], self._ended, self._presence()).missing)
+
+    def _presence(self) -> Presence:
         status = self._status
-        presence = Presence(
+        return Presence(
             time.time(),
             (self._peer, *status.get("connected", ())),
             since=self._progress_at,
             contacts=status.get("contacts", ()),
             waiting_for=status.get("waiting_for", ()),
         )
-        return self._diagnose(presence)
 
     def is_outage(self, seconds: float) -> bool:
         """Return whether the run has stalled in a round that took so long."""

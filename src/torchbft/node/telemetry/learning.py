@@ -104,6 +104,8 @@ class LearningCurve:
             return Trend("unknown", f"{overall}, which is within its noise")
         if not _is_lower(costs[late], costs[0]):
             return Trend("no", f"it is no better than when first measured: {overall}")
+        if self.own is not None:
+            overall = self._change(0, -1)
         if not self.has_levelled_off:
             return Trend("yes", overall)
         if is_finished:

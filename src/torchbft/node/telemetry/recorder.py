@@ -86,6 +86,8 @@ class _RoundStats:
     advanced: Advanced | None = None
     suspects: tuple[str, ...] | None = None
     delays: list[telemetry.Delay] = field(default_factory=list)
+    has_stalled: bool = False
+    """Too few validators were up at some time during it."""
     had_outage: bool = False
     """A relay failed or came back, or the run stalled. So the round's times are not typical."""
 
@@ -334,7 +336,8 @@ class TelemetryRecorder:
         complete = stats.is_complete(void=bool(void))
         phases = stats.phases() if complete else {}
         trained = phases.get("train", 0.0)
-        if self.health.is_outage(waited := sum(phases.values()) - trained):
+        waited = sum(phases.values()) - trained
+        if complete and (stats.has_stalled or self.health.is_outage(waited)):
             phases = {"train": trained, "stalled": waited}
             complete = False
             stats.had_outage = True
@@ -406,7 +409,10 @@ class TelemetryRecorder:
 
         Without ``force``, the write is delayed until the last one is ``STATUS_SECONDS`` old.
         """
+        was_stalled = "connected" in fields and self.health.lacks_quorum()
         self.status.update(fields)
+        for stats in self._rounds.values() if was_stalled else ():
+            stats.has_stalled = True
         now = time.monotonic()
         if not force and (delay := self._status_written + STATUS_SECONDS - now) > 0:
             write = partial(self.update_status, force=True)

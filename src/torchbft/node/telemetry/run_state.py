@@ -10,9 +10,11 @@ from typing import Literal
 
 import msgspec
 
+from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.telemetry import (
+    LEFT,
     SEAT_ENDED,
     VOTED_OUT,
     MemberContact,
@@ -59,6 +61,7 @@ class Presence:
         since: When a node that is up last started or ended a round.
         contacts: The present members, or empty for those of the run file.
         waiting_for: Those for whom the nodes wait.
+        nodes: How many nodes this directory has.
     """
 
     now: float
@@ -67,11 +70,12 @@ class Presence:
     since: float = 0.0
     contacts: Sequence[MemberContact] = ()
     waiting_for: Collection[str] = ()
+    nodes: int = 1
 
 
 def stall_limit(durations: Sequence[float]) -> float | None:
-    """Return the seconds from which a round is an outage, or None if too few rounds are known."""
-    if len(durations) < 2:
+    """Return the seconds from which a round is an outage, or None before a round is timed."""
+    if not durations:
         return None
     return max(STALL_SECONDS, STALL_ROUNDS * statistics.median(durations))
 
@@ -85,18 +89,18 @@ def run_state(
     run: RunSpec, rounds: Sequence[RoundEnded], end: RunEnded | None, presence: Presence | None
 ) -> RunState:
     """Return a run's state. Without ``presence``, one that has not ended is taken to be running."""
+    resume = RESUME
+    if presence is not None and presence.nodes < len(run.members):
+        resume = f"Members on other machines may still be training. {RESUME}"
     if end is not None:
-        return _ended(end, run)
+        return _ended(end, run, rounds, resume)
     if presence is None:
         return RunState("running")
     if not presence.up:
         if not presence.down:
             return RunState("starting", "no node has started here")
         names = first_few(sorted(presence.down), NAMED)
-        remedy = RESUME
-        if len(presence.down) < len(run.members):
-            remedy = f"Members on other machines may still be training. {RESUME}"
-        return RunState("dead", f"no node here responds: {names}", remedy)
+        return RunState("dead", f"no node here responds: {names}", resume)
     quiet = presence.now - presence.since
     if (stalled := _without_quorum(run, presence)) is not None:
         return stalled if rounds or quiet >= STALL_SECONDS else RunState("starting", stalled.reason)
@@ -109,15 +113,19 @@ def run_state(
     return RunState("stalled", reason, f"Check that the scripts of {awaited} are still training")
 
 
-def _ended(end: RunEnded, run: RunSpec) -> RunState:
+def _ended(end: RunEnded, run: RunSpec, rounds: Sequence[RoundEnded], resume: str) -> RunState:
     if end.status == "finished":
         return RunState("finished", end.reason)
     if end.status == "halted":
-        return RunState("halted", end.reason, "Remove that cause, and start the scripts again")
+        last = rounds[-1].refusals if rounds and rounds[-1].void else ()
+        why = [f"{x.peer} ({x.reason})" for x in last if x.outcome == ContributionOutcome.ABSTAINED]
+        remedy = f"First check why these abstained: {first_few(why, NAMED)}"
+        return RunState("halted", end.reason, remedy if why else "Fix that before you resume it")
     if end.reason in (VOTED_OUT, SEAT_ENDED):
         return RunState("stopped", end.reason)
+    cause = "its script ended early; see its output" if end.reason == LEFT else end.reason
     reason = f"unfinished at round {end.rounds:,} of {run.training.rounds:,}"
-    return RunState("stopped", ": ".join(filter(None, (reason, end.reason))), RESUME)
+    return RunState("stopped", ": ".join(filter(None, (reason, cause))), resume)
 
 
 def _without_quorum(run: RunSpec, presence: Presence) -> RunState | None:

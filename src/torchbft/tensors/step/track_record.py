@@ -57,7 +57,7 @@ def standing(record: MemberRecord) -> float:
 
 def rounded_standings(records: Sequence[MemberRecord]) -> dict[str, float]:
     """Return the standing of each member that has been compared, as the views show it."""
-    return {record.name: round(standing(record), 2) for record in records if record.weight}
+    return {x.name: round(min(max(standing(x), -1.0), 1.0), 2) for x in records if x.weight}
 
 
 def opposed_members(records: Sequence[MemberRecord]) -> list[str]:

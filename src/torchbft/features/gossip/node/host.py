@@ -410,7 +410,7 @@ class GossipHost:
             case ipc.Evaluation():
                 self._trace.recorder.evaluated(message)
             case ipc.Leave():
-                self._stop("this peer left")
+                self._stop(telemetry.LEFT)
 
     # The end
 
