@@ -129,6 +129,8 @@ def test_a_script_is_compared_together_attacked_and_alone(up):
     attacked = load_run_view(Path("run/attacked")).rounds()
     assert sum(ended.weights.get("peer-4", 0) for ended in attacked) < 0.2 * len(attacked)
     assert result["health"]["attacked"]["protected"]["state"] == "yes"
+    findings = (x for run in result["health"].values() for x in run["findings"])
+    assert {x["member"] for x in findings if x["code"] in ("opposed", "reversed")} == {"peer-4"}
     assert result["health"]["together"]["learning"]["state"] == "yes"
     assert "[peer-1] peer-1 " in err
     assert "[peer-2]" not in err

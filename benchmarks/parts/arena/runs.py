@@ -207,7 +207,7 @@ class Arena:
         if self._honest < len(updates):
             updates = self._attack(updates)
         accepted = self._on_time(updates)
-        self._cohort.settle(accepted)
+        self.advanced = self._cohort.settle(accepted)
         self._count(accepted)
         self.state.load_into(self.model)
         return self._workload.quality(self.model) if is_measured else math.nan

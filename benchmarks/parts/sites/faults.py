@@ -26,6 +26,7 @@ from torchbft.node.telemetry.faults import likely_fault
 from torchbft.primitives.formats import LATEST_VERSION, Format
 from torchbft.primitives.telemetry import RoundEnded
 from torchbft.tensors.compression.reader import PayloadReader
+from torchbft.tensors.step.reversal import ReversalWatch
 from torchbft.tensors.step.track_record import opposed_members, symptoms
 
 BUGS = {
@@ -39,6 +40,7 @@ BUGS = {
 }
 """The finding that names each. A site with a bug judges honestly, on its own data."""
 ATTACKS = ("reverse", "slow_turn", "framing")
+REVERSED = ("opposed", "reversed")
 RATE_FACTORS = {"high_rate": 30.0, "low_rate": 1 / 30}
 PIXEL_RANGE = 255
 EXPONENT_BIT = 1 << 30
@@ -97,6 +99,7 @@ class _FaultyArena(SiteArena):
         workload = (self.prepared if is_late else broken).workload(self.order)
         super().__init__(match, workload, version=version)
         self.names = self._names
+        self._reversals = ReversalWatch()
         self._checkpoint = copy.deepcopy(self._members[self.names[-1]].model.state_dict())
         self._random = torch.Generator().manual_seed(seed)
 
@@ -115,7 +118,10 @@ class _FaultyArena(SiteArena):
             round=number,
             void=False,
             accepted=tuple(self.names),
-            symptoms=(*symptoms(self.state.statistics.records),),
+            symptoms=(
+                *symptoms(self.state.statistics.records),
+                *self._reversals.observe(self.advanced.sample),
+            ),
             fits={name: fit for name, fit in fits.items() if fit is not None},
         )
 
@@ -177,7 +183,7 @@ def play_fault(
         "quality": quality,
         "quality_without_record": quality,
         "is_named": any(prompt),
-        "has_right_cause": BUGS.get(fault, "opposed") in prompt,
+        "has_right_cause": not {*prompt}.isdisjoint([BUGS[fault]] if fault in BUGS else REVERSED),
         "wrong_findings": sorted({code for x in innocent for code in findings[x] if code}),
         "faulty_out": opposed.count(faulty) / len(rounds),
         "honest_out": sum(member in innocent for member in opposed) / len(rounds),

@@ -29,6 +29,7 @@ from torchbft.tensors.pipeline import (
     rounding_for,
 )
 from torchbft.tensors.state import AgreedState
+from torchbft.tensors.step.round_aggregate import Advanced
 from torchbft.tensors.update import Update
 
 
@@ -153,10 +154,11 @@ class Cohort(InProcessRounds):
                 run_ahead(name)
         return updates
 
-    def settle(self, updates: Mapping[str, PayloadReader]) -> None:
+    def settle(self, updates: Mapping[str, PayloadReader]) -> Advanced:
         """Screen and aggregate the accepted updates, and give every member the new state."""
         number = self.round
         screened = partial(self.screening.step, judges=self.judges)
-        self.close(updates, screened if self.judges else RoundCandidates.step)
+        advanced = self.close(updates, screened if self.judges else RoundCandidates.step)
         for name, work in self.members.items():
             work.settle(RoundOutcome(number, name in updates, False, "", self.state))
+        return advanced

@@ -135,10 +135,11 @@ class Symptom(msgspec.Struct, frozen=True):
     """What the track record finds wrong with a ``member``.
 
     The ``value`` of the ``kind`` ``opposed`` is its standing, and of ``size`` its relative norm.
+    That of ``reversed`` is the cosine that shows it.
     """
 
     member: str
-    kind: Literal["opposed", "size", "edited"]
+    kind: Literal["opposed", "size", "edited", "reversed"]
     value: Annotated[float, msgspec.Meta(ge=-1e30, le=1e30)]
 
 

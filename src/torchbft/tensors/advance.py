@@ -207,7 +207,7 @@ def aggregate_round(
         )
         statistics = RoundStatistics(statistics.agreement, statistics.norms, records)
         opposed = set(whole.peers).difference(peers, ledger.left_out)
-        advanced = _with_records(advanced, records, opposed)
+        advanced = replace(_with_records(advanced, records, opposed), sample=whole.sample(moving))
     return RoundAggregate(
         moving,
         parameters,

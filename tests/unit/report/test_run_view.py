@@ -8,13 +8,14 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec import structs
 
 from checks import raises
-from run_directories import write_peer
+from run_directories import make_spec, write_peer
 from torchbft.features.screening.view import screening_view
 from torchbft.node.telemetry.status import PeerStatus, read_status
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.runspec import dump_run
+from torchbft.primitives.runspec import Gossip, dump_run
 from torchbft.primitives.screening_counts import ScreeningSummary
 from torchbft.primitives.telemetry import (
     Accused,
@@ -25,7 +26,6 @@ from torchbft.primitives.telemetry import (
     RunStarted,
     TraceWriter,
 )
-from torchbft.pytorch.solo import local_run
 from torchbft.report import health
 from torchbft.report.accusations import unverified_reports
 from torchbft.report.html import render
@@ -299,7 +299,9 @@ def test_one_forged_status_chooses_no_standing(make_run, count, forged_height):
 
 
 def test_a_gossip_run_stalls_when_no_round_ends(tmp_path, keep_running, monkeypatch):
-    spec = local_run(4, gossip={"topology": "complete"})
+    spec = make_spec()
+    members = tuple(structs.replace(x, port=7000 + i) for i, x in enumerate(spec.members))
+    spec = structs.replace(spec, version=2, members=members, gossip=Gossip(topology="ring"))
     (tmp_path / "run.toml").write_text(dump_run(spec))
     now = time.time()
     rounds = [RoundEnded(at=now + n, round=n, void=False, consensus_seconds=0.1) for n in range(3)]

@@ -8,7 +8,15 @@ from typing import NamedTuple
 
 from torchbft.primitives.telemetry import RoundEnded
 
-FAULT_CODES = ("checkpoint", "hardware", "input-scale", "labels", "learning-rate", "opposed")
+FAULT_CODES = (
+    "checkpoint",
+    "hardware",
+    "input-scale",
+    "labels",
+    "learning-rate",
+    "opposed",
+    "reversed",
+)
 RECENT = 4
 """A finding rests on so many of the member's latest rounds, so it ends soon after its cause."""
 USUALLY = 3
@@ -70,6 +78,13 @@ def likely_fault(rounds: Sequence[RoundEnded], name: str) -> LikelyFault | None:
             f" {standings[-1]:.2f}, where 1 is like them and -1 is reversed. It should check the"
             " sign of its loss, its labels and its learning rate. Otherwise it attacks, or its data"
             " conflicts",
+        )
+    if len(_values(own, name, "reversed")) >= USUALLY:
+        return LikelyFault(
+            "reversed",
+            f"the updates of {name} look reversed: when the model moves, they change the wrong way,"
+            " and the others' do not. It should check the sign of its loss. Otherwise it probably"
+            " attacks. Its updates may still count, so consider a vote to remove it",
         )
     return None
 

@@ -13,7 +13,7 @@ import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
@@ -36,6 +36,7 @@ from torchbft.protocols.round.ledger.state import RoundState
 from torchbft.protocols.round.roles.interface import Delayed
 from torchbft.storage.fsync import swap_in
 from torchbft.storage.metrics_file import MetricsReader
+from torchbft.tensors.step.reversal import ReversalWatch
 from torchbft.tensors.step.round_aggregate import Advanced
 
 STATUS_SECONDS = 0.25
@@ -142,6 +143,7 @@ class TelemetryRecorder:
         self.metrics = NodeCollector(meter, self.health.health)
         self._status_path = folder / "status.json"
         self._delayed: asyncio.TimerHandle | None = None
+        self._reversals = ReversalWatch()
         self._peer = peer
         self._meter = meter
         self._rounds: dict[int, _RoundStats] = {}
@@ -302,7 +304,8 @@ class TelemetryRecorder:
     def aggregated(self, round_: int, advanced: Advanced, now: float) -> None:
         """Record a round's aggregation weights, and the updates that the norm filter rejected."""
         self.mark(round_, "aggregate", now)
-        self._stats(round_).advanced = advanced
+        symptoms = (*advanced.symptoms, *self._reversals.observe(advanced.sample))
+        self._stats(round_).advanced = replace(advanced, symptoms=symptoms, sample=None)
         for peer in advanced.refused_by_norm:
             self.accuse(peer, Fault.NORM_OUTLIER, round_, False, "norm-outlier")
 

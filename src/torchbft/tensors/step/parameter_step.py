@@ -38,6 +38,7 @@ from torchbft.tensors.step import rare_signals
 from torchbft.tensors.step.agreement import agreement, sampled_gram
 from torchbft.tensors.step.exclusion import ExcludingRule
 from torchbft.tensors.step.outer_step import Aggregate, history_of
+from torchbft.tensors.step.reversal import RoundSample
 from torchbft.tensors.step.row_bounds import write_bounded_mean
 from torchbft.tensors.step.short_updates import aggregate_by_steps
 from torchbft.tensors.step.tensor_bounds import BoundedTensors
@@ -181,6 +182,12 @@ class RoundUpdates:
         if self._sent_gram is None:
             self._sent_gram = sampled_gram(self.matrix(layout, 0)[1])
         return self._sent_gram
+
+    def sample(self, layout: StateLayout) -> RoundSample | None:
+        """Return some values of the updates as they were sent, unless a codec takes turns."""
+        if self._masked or not layout.parameter_count:
+            return None
+        return RoundSample.of(self.state, self.peers, *self.matrix(layout, 0), self.f)
 
     def edited_peers(self, layout: StateLayout) -> list[PeerId]:
         """Return those that mark most of the values that the rule moves as followers."""

@@ -39,6 +39,7 @@ from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.matrix.columns import Columns
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.step.outer_step import Aggregate
+from torchbft.tensors.step.reversal import RoundSample
 from torchbft.tensors.step.rounding import read_rounded, rounded_bytes, write_rounded
 from torchbft.tensors.step.track_record import rounded_standings, symptoms
 
@@ -58,6 +59,7 @@ class Advanced:
         norms: The Euclidean norm of each update.
         symptoms: What the track record finds wrong after the round.
         standings: Each member's standing in the track record, rounded.
+        sample: For a comparison with the next round, if this member has read the updates.
     """
 
     weights: Mapping[PeerId, float]
@@ -65,6 +67,7 @@ class Advanced:
     norms: Mapping[PeerId, float]
     symptoms: tuple[Symptom, ...] = ()
     standings: Mapping[str, float] = field(default_factory=dict)
+    sample: RoundSample | None = field(default=None, compare=False, repr=False)
 
 
 @dataclass(frozen=True, eq=False)

@@ -1,0 +1,113 @@
+"""Notice a member whose updates are reversed, from how they change between rounds.
+
+An update is like a gradient of its author's loss. So when the model moves, an honest update changes
+along that move, as the gradient of a convex loss does, whatever the member's data. A reversed one
+changes against it. The cosine of the two changes is the member's *response*.
+
+An attacker can fake a response, so this only names a member, and is not part of the agreed state.
+
+Shape suffixes: N updates, S sampled values.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections import defaultdict, deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from torchbft.primitives.telemetry import Symptom
+from torchbft.tensors.exact import Array, RowSource
+from torchbft.tensors.matrix.columns import Columns
+from torchbft.tensors.state import AgreedState
+
+SAMPLED_VALUES, SAMPLED_TENSORS = 1 << 13, 32
+ROUNDS = 3
+"""A response is the median of so many rounds. A change of a member's pace distorts one."""
+CLEAR = 0.1
+"""The others must respond so clearly, or the codec or the noise hides the effect."""
+TURN = 0.25
+"""A member has turned if its update's cosine with its last is this far below 0, and the others' is
+this far above."""
+RECOVERED = 0.6
+"""A member that has turned must respond with this share of the others' response, and not only above
+0. One that has fixed a fault turns too, and then does."""
+
+
+@dataclass(frozen=True, eq=False)
+class RoundSample:
+    """Some parameters before a round, and each member's update of them."""
+
+    tensors: tuple[str, ...]
+    model_S: Array
+    updates: Mapping[str, Array]
+    f: int
+
+    @classmethod
+    def of(
+        cls, state: AgreedState, authors: Sequence[str], columns: Columns, rows: RowSource, f: int
+    ) -> RoundSample:
+        """Sample the largest tensors. Every parameter value must have a column."""
+        specs = sorted(columns.specs, key=lambda spec: -spec.size)[:SAMPLED_TENSORS]
+        total = sum(spec.size for spec in specs)
+        models = []
+        blocks = []
+        for spec in specs:
+            count = min(-(-SAMPLED_VALUES * spec.size // total), spec.size)
+            first = columns.places[spec.name].start
+            models.append(state.value(spec.name)[:count].float().numpy())
+            blocks.append(rows[:, first : first + count].numpy().copy())
+        updates = dict(zip(authors, np.concatenate(blocks, axis=1), strict=True))
+        return cls(tuple(spec.name for spec in specs), np.concatenate(models), updates, f)
+
+
+class ReversalWatch:
+    """Compares each round's sample with the last one."""
+
+    def __init__(self) -> None:
+        self._last: RoundSample | None = None
+        self._responses: defaultdict[str, deque[float]] = defaultdict(lambda: deque(maxlen=ROUNDS))
+        self._turned: set[str] = set()
+
+    def observe(self, sample: RoundSample | None) -> tuple[Symptom, ...]:
+        """Return the members that look reversed after a round."""
+        last, self._last = self._last, sample
+        if sample is None or last is None or sample.tensors != last.tensors:
+            return ()
+        names = sorted(sample.updates.keys() & last.updates.keys())
+        move_S = sample.model_S.astype(np.float64) - last.model_S
+        if len(names) < max(2 * sample.f + 1, 3) or not move_S.any():
+            return ()
+        for name in self._responses.keys() - sample.updates.keys():
+            del self._responses[name]
+        kept = {}
+        for name in names:
+            new_S, old_S = sample.updates[name].astype(np.float64), last.updates[name]
+            kept[name] = _cosine(new_S, old_S)
+            self._responses[name].append(_cosine(new_S - old_S, move_S))
+        responses = {name: statistics.median(self._responses[name]) for name in names}
+        found = []
+        for name in names:
+            usual = _low_among_others(responses, name, sample.f)
+            if kept[name] < -TURN and _low_among_others(kept, name, sample.f) > TURN:
+                self._turned.add(name)
+                self._responses[name].clear()
+                found.append(Symptom(name, "reversed", kept[name]))
+            elif responses[name] >= RECOVERED * usual:
+                self._turned.discard(name)
+            elif name in self._turned or (responses[name] < 0 and usual > CLEAR):
+                found.append(Symptom(name, "reversed", responses[name]))
+        return tuple(found)
+
+
+def _cosine(one_S: Array, other_S: Array) -> float:
+    one_S, other_S = one_S.astype(np.float64), other_S.astype(np.float64)
+    norms = float(np.linalg.norm(one_S) * np.linalg.norm(other_S))
+    return float(one_S @ other_S) / norms if 0 < norms < np.inf else 0.0
+
+
+def _low_among_others(values: Mapping[str, float], name: str, f: int) -> float:
+    """Return the f-th lowest value of the others, which f − 1 accomplices cannot bring down."""
+    return sorted(value for other, value in values.items() if other != name)[max(f, 1) - 1]
