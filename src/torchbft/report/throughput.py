@@ -55,6 +55,8 @@ def _duration(view: RunView, number: int) -> float | None:
 
     Only peers that observed both in full count. One that catches up records many rounds at once.
     """
+    if any("stalled" in peer.phases.get(number, ()) for peer in view.peers.values()):
+        return None  # a node that was down for the outage has timed only the rest of the round
     gaps = []
     for peer in view.peers.values():
         before, ended = peer.rounds.get(number - 1), peer.rounds.get(number)
