@@ -41,8 +41,8 @@ def check_demo(torchbft, peft, out, model, text, *options):
     assert result["down_weighted"] == result["liars"]
     assert result["loss"] < result["loss_before"]
     assert 0 < result["payload_bytes"] <= 1.05 * result["trainable_bytes"]
-    shown = re.search(r">loss</span><b>([\d.]+)<", Path(result["report"]).read_text())
-    assert float(shown[1]) == pytest.approx(result["loss"], abs=6e-4), "it has four digits"
+    shown = re.search(r">loss</span><b>(\d+\.\d{4})<", Path(result["report"]).read_text())
+    assert float(shown[1]) == pytest.approx(result["loss"], abs=2e-4)
     exported = torchbft("export", out, "--json").data
     assert (exported["root"], exported["final"]) == (result["root"], True)
     loaded = peft.AutoPeftModelForCausalLM.from_pretrained(out / "export")

@@ -389,7 +389,7 @@ def test_one_bad_update_can_be_found_among_256_members_and_10_000_rounds(tmp_pat
         assert f"10,000 × abstained: {MARKUP}" in page.locator("#reasons li").all_inner_texts()
         assert MARKUP in page.inner_text("[data-panel=accounts]")
         assert page.locator("#injected, img").count() == 0
-        assert page.locator("*").count() < 25 * 256, "some for each member, and none for a round"
+        assert page.locator("*").count() < 5000 + 2 * 256, "with a share and a record per member"
 
         page.fill("#filter", "m-200")
         canvas = page.locator("#cells canvas")

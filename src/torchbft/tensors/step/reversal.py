@@ -25,15 +25,15 @@ from torchbft.tensors.state import AgreedState
 
 SAMPLED_VALUES, SAMPLED_TENSORS = 1 << 13, 32
 ROUNDS = 3
-"""A response is the median of so many rounds. A change of a member's pace distorts one."""
+"""A response is the median of this many rounds, since a change of step size distorts one."""
 CLEAR = 0.1
-"""The others must respond so clearly, or the codec or the noise hides the effect."""
+"""The others' minimum response. Below it, noise or the codec hides the effect."""
 TURN = 0.25
-"""A member has turned if its update's cosine with its last is this far below 0, and the others' is
-this far above."""
+"""A member has turned if the cosine of its last two updates is below −TURN, while that of the
+others is above TURN."""
 RECOVERED = 0.6
-"""A member that has turned must respond with this share of the others' response, and not only above
-0. One that has fixed a fault turns too, and then does."""
+"""After a turn, a member is reported until its response reaches this share of the others'. Fixing a
+wrong sign is a turn too, and this ends that report."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -82,19 +82,23 @@ class ReversalWatch:
             return ()
         for name in self._responses.keys() - sample.updates.keys():
             del self._responses[name]
-        kept = {}
+        with_own_last = {}
         for name in names:
-            new_S, old_S = sample.updates[name].astype(np.float64), last.updates[name]
-            kept[name] = _cosine(new_S, old_S)
+            new_S = sample.updates[name].astype(np.float64)
+            old_S = last.updates[name].astype(np.float64)
+            with_own_last[name] = _cosine(new_S, old_S)
             self._responses[name].append(_cosine(new_S - old_S, move_S))
         responses = {name: statistics.median(self._responses[name]) for name in names}
         found = []
         for name in names:
             usual = _low_among_others(responses, name, sample.f)
-            if kept[name] < -TURN and _low_among_others(kept, name, sample.f) > TURN:
+            if (
+                with_own_last[name] < -TURN
+                and _low_among_others(with_own_last, name, sample.f) > TURN
+            ):
                 self._turned.add(name)
                 self._responses[name].clear()
-                found.append(Symptom(name, "reversed", kept[name]))
+                found.append(Symptom(name, "reversed", with_own_last[name]))
             elif responses[name] >= RECOVERED * usual:
                 self._turned.discard(name)
             elif name in self._turned or (responses[name] < 0 and usual > CLEAR):
@@ -103,7 +107,6 @@ class ReversalWatch:
 
 
 def _cosine(one_S: Array, other_S: Array) -> float:
-    one_S, other_S = one_S.astype(np.float64), other_S.astype(np.float64)
     norms = float(np.linalg.norm(one_S) * np.linalg.norm(other_S))
     return float(one_S @ other_S) / norms if 0 < norms < np.inf else 0.0
 
