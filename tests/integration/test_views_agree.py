@@ -61,6 +61,23 @@ for x, y in swarm.batches(torch.utils.data.TensorDataset(inputs, labels)):
     (scale * cross_entropy(model(x), y)).backward()
     optimizer.step()
 """
+REHEARSED = """
+import torch, torchbft
+from torch.nn.functional import cross_entropy
+
+torch.manual_seed(0)
+x = torch.randn(1500, 10)
+y = x.argmax(1)
+model = torch.nn.Linear(10, 10)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
+swarm = torchbft.join("run.toml", model, optimizer)
+swarm.score_with(lambda model, batch: cross_entropy(model(batch[0]), batch[1]))
+swarm.on_round(lambda _: {"loss": cross_entropy(model(x[1000:]), y[1000:]).item()})
+for inputs, labels in swarm.batches(torch.utils.data.TensorDataset(x[:1000], y[:1000])):
+    optimizer.zero_grad()
+    cross_entropy(model(inputs), labels).backward()
+    optimizer.step()
+"""
 ANSWERS = ("run", "learning", "protected", "action")
 
 
@@ -288,3 +305,20 @@ def test_an_interrupted_demo_names_its_cheat(tmp_path):
         first = views.report.inner_text("#health")
         assert all(text in first for text in ("cheated", "Admit another", "unfinished"))
         assert "SIGTERM" not in views.report.content()
+
+
+def test_a_rehearsal_on_skewed_data_names_only_its_attacker(tmp_path):
+    (tmp_path / "train.py").write_text(REHEARSED)
+    options = "up train.py --out run --rounds 15 --alpha 0.3 --attack sign_flip"
+    subprocess.run(
+        [*warm_python(), "-m", "torchbft.cli.main", *options.split()], cwd=tmp_path, check=True
+    )
+    with dashboard_page(out := tmp_path / "run" / "attacked") as page:
+        views = Views(out, page)
+        views.expect(Answers("finished", "yes", "yes", "yes"), has_node=False)
+        assert {member for _, member in views.warnings()} == {"peer-4"}
+        first_screens = views.dashboard.inner_text("#health"), views.report.inner_text("#health")
+        for text in first_screens:
+            assert set(re.findall(r"peer-\d", text)) == {"peer-4"}
+        assert views.health()["findings"][0]["text"][:40] in views.status()
+        assert "Who was left out?\npeer-4\n" in views.report.inner_text("#answers")

@@ -19,8 +19,8 @@ from torchbft.protocols.round.ledger.assignment import sample_count
 from torchbft.protocols.round.ledger.events import Convicted, RootSigned, RoundDecided
 from torchbft.protocols.round.ledger.outcomes import delivered
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
+from torchbft.verify.chain import load_chain
 from torchbft.verify.findings import Findings
-from torchbft.verify.replay import load_chain
 
 
 @dataclass

@@ -188,6 +188,10 @@ class CometChain:
         for one in self.blocks[height].evidence:
             self._check_evidence(one, height)
 
+    def forget(self, height: int) -> None:
+        """Release a block. The last one applied must stay."""
+        del self.blocks[height], self.places[height]
+
     def _check_evidence(self, evidence: BlockEvidence, height: int) -> None:
         """Check a block's evidence. It convicts even if nobody submitted it to the application."""
         when = (

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -51,6 +51,10 @@ from torchbft.storage.metrics_file import MetricsReader
 from torchbft.storage.wal import read_log
 from torchbft.verify.findings import Verdict, VerifiedRound
 from torchbft.verify.run_directory import check_files, check_holds_run, run_folder, unstarted_error
+
+if TYPE_CHECKING:
+    from torchbft.protocols.round.ledger.state import LedgerState
+    from torchbft.verify.ledger_follower import LedgerFollower
 
 OVERHEAD_PHASES = ("encode", "commit", "reveal", "decide", "fetch", "aggregate", "root")
 """The phases that count as consensus overhead, in order."""
@@ -120,6 +124,7 @@ class PeerView:
         is_running: Whether its node is up and responds.
         locked_at: Unix time at which a node last took its directory, or 0.
         damage: What is wrong with its log of blocks, which is read once its node has exited.
+        folder: Its directory of this run.
     """
 
     name: str
@@ -139,6 +144,7 @@ class PeerView:
     is_running: bool = False
     locked_at: float = 0.0
     damage: str = ""
+    folder: Path | None = None
 
     @property
     def is_dead(self) -> bool:
@@ -275,6 +281,21 @@ class RunView:
     spec_problem: str = ""
     ledger: dict[int, VerifiedRound] | None = None
     _agreed: dict[int, tuple[tuple[int, ...], RoundEnded]] = field(default_factory=dict)
+    _followers: dict[bytes, LedgerFollower] = field(default_factory=dict, compare=False)
+    """By run id. The copies of a view share it."""
+
+    def certified_state(self) -> LedgerState | None:
+        """Return the ledger's state after the certified blocks here, or None if there are none."""
+        from torchbft.verify.ledger_follower import LedgerFollower  # most views need no ledger
+
+        if self.spec is None or self.spec_problem:
+            return None
+        if (run_id := self.spec.run_id) not in self._followers:
+            try:
+                self._followers[run_id] = LedgerFollower(self.spec)
+            except TorchbftError:
+                return None
+        return self._followers[run_id].advance(x.folder for x in self.peers.values() if x.folder)
 
     def with_verdict(self, verdict: Verdict | None) -> RunView:
         """Return a view whose rounds are exactly the verified ones, if any block was verified."""
@@ -681,6 +702,7 @@ class RunFollower:
                 continue
             name, folder = directory.name, folder or directory
             peer = view.peers.setdefault(name, PeerView(name))
+            peer.folder = folder
             peer.is_running = _responds(directory)  # first, since a node writes its end before that
             for lock in (directory / LOCK_NAME, directory / MARKER_NAME):
                 with suppress(OSError):
@@ -767,19 +789,29 @@ def _log_error(path: Path) -> str:
     return ""
 
 
-def confirmed[T](view: RunView, part: Callable[[PeerStatus], T]) -> T | None:
+def confirmed[T](view: RunView, part: Callable[[PeerStatus], T], at_least: int = 1) -> T | None:
     """Return a part of the ledger's state that enough unsigned statuses agree on, or None.
 
-    Enough are f + 1, or most of those in the directory, so one forged file cannot choose it. While
-    some nodes run, the files of the others are out of date.
+    Enough are f + 1, or most of those in the directory. While some nodes run, the files of the
+    others are out of date.
     """
     peers = [peer for peer in view.peers.values() if peer.is_running] or view.peers.values()
     statuses = [peer.status for peer in peers if peer.status]
     faults = view.faults_of(None)
-    needed = min(faults.f + 1 if faults else 1, len(statuses) // 2 + 1)
+    needed = max(at_least, min(faults.f + 1 if faults else 1, len(statuses) // 2 + 1))
     # A forged height can only put a value first that an honest node has too.
     values = [part(status) for status in sorted(statuses, key=lambda status: -status.height)]
     return next((value for value in values if values.count(value) >= needed), None)
+
+
+def corroborated[T](
+    view: RunView, part: Callable[[PeerStatus], T], derive: Callable[[LedgerState], T]
+) -> T | None:
+    """Like ``confirmed``, but no single file decides: else ``derive`` it from certified blocks."""
+    if agreed := confirmed(view, lambda status: [part(status)], at_least=2):
+        return agreed[0]
+    state = view.certified_state()
+    return None if state is None else derive(state)
 
 
 def load_run_view(run_dir: Path) -> RunView:

@@ -5,21 +5,22 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from torchbft.primitives.telemetry import MemberStanding
-from torchbft.report.run_view import RunView, confirmed
+from torchbft.protocols.round.ledger.standing import standings
+from torchbft.report.run_view import RunView, corroborated
 from torchbft.verify.findings import Verdict
 
 
 def standings_view(view: RunView, verdict: Verdict | None = None) -> dict[str, MemberStanding]:
-    """Return the standings from the verified ledger, or else from the unsigned statuses."""
+    """Return the standings from the verdict, or else as ``corroborated`` finds them."""
     if verdict is not None and verdict.checked.get("blocks"):
         return verdict.standings
-    return confirmed(view, lambda status: status.standings) or {}
+    return corroborated(view, lambda status: status.standings, standings) or {}
 
 
-def describe_standings(standings: Mapping[str, MemberStanding]) -> list[str]:
+def describe_standings(members: Mapping[str, MemberStanding]) -> list[str]:
     """Return a line for each member that is restricted: what it lacks, and why."""
     lines = []
-    for name, one in standings.items():
+    for name, one in members.items():
         rights = {
             "counted": one.counted,
             "aggregated": one.aggregated,

@@ -20,6 +20,7 @@ import os
 import zlib
 from array import array
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, overload
 
@@ -134,6 +135,26 @@ def read_log(path: Path, *, strict: bool = True) -> Iterator[bytes]:
                     ) from None
     except OSError as error:
         raise storage_error(error, path, "reading a log") from error
+
+
+class LogTail:
+    """Reads a log that another process appends to, each record once."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._offset, self._chain = 0, _CHAIN_START
+
+    def read(self, count: int) -> list[bytes]:
+        """Return up to ``count`` further records. A damaged or missing log ends early."""
+        records: list[bytes] = []
+        with suppress(OSError, _Torn, CorruptLogError), self._path.open("rb") as file:
+            scan = _Scan(file, self._path)
+            scan.read_magic()
+            scan.offset, scan.chain = file.seek(max(self._offset, scan.offset)), self._chain
+            while len(records) < count and (record := scan.read_record()) is not None:
+                records.append(record)
+                self._offset, self._chain = scan.offset, scan.chain
+        return records
 
 
 class AppendLog(Sequence[bytes]):

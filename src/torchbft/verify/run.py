@@ -46,6 +46,7 @@ from torchbft.runfile.weaknesses import known_weaknesses
 from torchbft.storage.checkpoints import checkpoint_name
 from torchbft.tensors.files.state_file import START_FILE
 from torchbft.tensors.pipeline import UpdatePipeline
+from torchbft.verify.chain import MergedChain, PbftChain, load_chain
 from torchbft.verify.feature_log import VERIFIER_PARTS
 from torchbft.verify.findings import (
     CheckedModel,
@@ -57,7 +58,7 @@ from torchbft.verify.findings import (
     VerifiedRound,
 )
 from torchbft.verify.logs import check_payloads, check_statements, check_votes
-from torchbft.verify.replay import LedgerReplay, MergedChain, ModelReplay, PbftChain, load_chain
+from torchbft.verify.replay import LedgerReplay, ModelReplay
 from torchbft.verify.run_directory import check_files, member_directories, unstarted_error
 
 __all__ = [

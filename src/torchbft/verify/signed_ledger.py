@@ -13,7 +13,7 @@ from pathlib import Path
 
 from torchbft.primitives.errors import ConfigError, StorageError, TorchbftError
 from torchbft.primitives.filemap import map_file
-from torchbft.primitives.ids import Height, Round
+from torchbft.primitives.ids import Round
 from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import create_application
@@ -27,9 +27,10 @@ from torchbft.tensors.advance import step_stream
 from torchbft.tensors.files.state_file import START_FILE
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
+from torchbft.verify.chain import apply_block, load_chain
 from torchbft.verify.feature_log import VERIFIER_PARTS, FeatureLog
 from torchbft.verify.findings import Findings
-from torchbft.verify.replay import ModelReplay, fields_after, load_chain
+from torchbft.verify.replay import ModelReplay, fields_after
 from torchbft.verify.run_directory import (
     earlier_run_directory,
     member_directories,
@@ -125,11 +126,7 @@ class SignedLedger:
         unsigned: dict[int, RoundState | None] = {}
         height = 1
         while height in chain.places and not chain.block_error(height):
-            txs, misbehaviour = chain.txs(height), chain.misbehaviour(height)
-            result = application.finalize_block(Height(height), txs, misbehaviour)
-            application.commit()
-            chain.on_applied(height, result)
-            for event in result.events:
+            for event in apply_block(chain, application, height).events:
                 for log in self._logs:
                     log.on_event(event, application.state, f"block {height}")
                 if isinstance(event, RoundDecided):

@@ -19,8 +19,8 @@ from torchbft.node import shutdown
 from torchbft.primitives import telemetry
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Ledger
+from torchbft.verify.chain import load_chain
 from torchbft.verify.findings import Findings
-from torchbft.verify.replay import load_chain
 
 pytestmark = [
     pytest.mark.integration,

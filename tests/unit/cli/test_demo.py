@@ -44,9 +44,9 @@ from torchbft.primitives.screening import Screening
 from torchbft.primitives.wire import encode
 from torchbft.report.run_view import PeerView, RunView
 from torchbft.tensors import aggregation
+from torchbft.verify.chain import PbftChain
 from torchbft.verify.findings import Findings, LedgerFault, Problem, Verdict, VerifiedRound
 from torchbft.verify.logs import LogRecord
-from torchbft.verify.replay import PbftChain
 
 NAMES = tuple(PeerId(f"peer-{number}") for number in range(1, 8))
 ATTACKERS = (NAMES[1], NAMES[4])

@@ -29,6 +29,7 @@ from torchbft.primitives.telemetry import (
     RoundEnded,
     RunEnded,
 )
+from torchbft.report import run_view
 from torchbft.report.dashboard import monitor as monitors
 from torchbft.report.dashboard.app import create_app
 from torchbft.report.dashboard.history import STYLES
@@ -154,6 +155,13 @@ def test_a_forged_trace_is_outvoted_and_its_junk_is_skipped(make_run: Make) -> N
     assert monitor.history.numbers == [*range(12), 10**9], "the lines after the junk were read"
 
 
+@pytest.fixture
+def one_status_suffices(monkeypatch):
+    """Show a made-up status file, for which no ledger vouches."""
+    confirmed = run_view.confirmed
+    monkeypatch.setattr(run_view, "confirmed", lambda view, part, at_least=1: confirmed(view, part))
+
+
 def add_features(run_dir: Path, name: str = "peer-b", peer: str = "peer-a") -> None:
     """Give the run audits, accounts and a wait, all about a member with this name."""
     counts = dict.fromkeys(("updates", "passed", "failed", "open", "flagged", "detection"), 0)
@@ -169,6 +177,7 @@ def add_features(run_dir: Path, name: str = "peer-b", peer: str = "peer-a") -> N
     write_peer(run_dir, peer, []).with_name("status.json").write_text(json.dumps(status))
 
 
+@pytest.mark.usefixtures("one_status_suffices")
 def test_features_have_panels_only_in_runs_that_use_them(make_run: Make) -> None:
     def panels() -> set[str]:
         text = loaded(run_dir).snapshot.panels
@@ -192,6 +201,7 @@ def test_features_have_panels_only_in_runs_that_use_them(make_run: Make) -> None
     assert panels() == {"tolerance", "audits", "accounts"}
 
 
+@pytest.mark.usefixtures("one_status_suffices")
 def test_text_from_peers_is_escaped_in_every_panel(tmp_path: Path) -> None:
     add_features(tmp_path, MARKUP)
     refusals = (Exclusion(MARKUP, MARKUP, MARKUP, MARKUP),)
@@ -273,6 +283,7 @@ def test_a_slow_member_is_not_shown_as_down_weighted(tmp_path: Path) -> None:
     assert tones["missing"] == tones["late"] != tones["suspended"]
 
 
+@pytest.mark.usefixtures("one_status_suffices")
 def test_the_table_of_members_joins_the_roster_and_the_status(tmp_path: Path, keep_running) -> None:
     keep_running(tmp_path, "peer-a")
     write_network(tmp_path)
@@ -379,7 +390,8 @@ def write_large_run(run_dir: Path, rounds: int = 10_000) -> None:
 @needs_chromium
 def test_one_bad_update_can_be_found_among_256_members_and_10_000_rounds(tmp_path: Path) -> None:
     write_large_run(tmp_path)
-    add_features(tmp_path, MARKUP, "m-000")
+    for peer in ("m-000", "m-001"):
+        add_features(tmp_path, MARKUP, peer)
     with dashboard_page(tmp_path) as page:
         page.wait_for_selector("#range:has-text('0 to 9,999')")
         page.wait_for_selector(".banner:has-text('Reading')", state="detached")

@@ -42,6 +42,7 @@ from torchbft.storage.payloads import INCOMING
 from torchbft.storage.wal import HEAD_BYTES, MAGIC, AppendLog, read_log
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
+from torchbft.verify.chain import PbftChain
 from torchbft.verify.findings import MAX_PROBLEMS_PER_FILE, Findings, Verdict
 from torchbft.verify.logs import (
     LogRecord,
@@ -51,7 +52,7 @@ from torchbft.verify.logs import (
     log_records,
     transaction_error,
 )
-from torchbft.verify.replay import LedgerReplay, ModelReplay, PbftChain, fields_after
+from torchbft.verify.replay import LedgerReplay, ModelReplay, fields_after
 from torchbft.verify.validator_sets import ValidatorSets
 
 NAMES = tuple(PeerId(f"peer-{letter}") for letter in "abcd")

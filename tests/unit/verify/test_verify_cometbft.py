@@ -37,9 +37,10 @@ from torchbft.protocols.peer import create_application, evidence_checks
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.storage.wal import AppendLog, read_log
 from torchbft.tensors.pipeline import UpdatePipeline
+from torchbft.verify.chain import PbftChain
 from torchbft.verify.findings import Findings, Verdict
 from torchbft.verify.logs import LogRecord
-from torchbft.verify.replay import LedgerReplay, ModelReplay, PbftChain
+from torchbft.verify.replay import LedgerReplay, ModelReplay
 from torchbft.verify.run import verify
 from torchbft.verify.validator_sets import ValidatorSets
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from torchbft.features.credit.ledger.summary import summarize_accounts
 from torchbft.primitives.account_rows import AccountRow, AccountsSummary, SybilCost
 from torchbft.primitives.wording import plural
-from torchbft.report.run_view import RunView, confirmed
+from torchbft.report.run_view import RunView, confirmed, corroborated
 from torchbft.verify.findings import Verdict
 
 CREDIT_COLUMNS = ("status", "credit", "reputation")
@@ -16,12 +17,12 @@ STAKE_COLUMNS = ("stake", "earned", "slashed", "escrow", "unbonding", "balance")
 def accounts_view(view: RunView, verdict: Verdict | None = None) -> AccountsSummary | None:
     """Return the accounts, or None if the run has no credit or nothing is known yet.
 
-    They come from the verdict if it verified any block. Otherwise they come from the unsigned
-    status files.
+    They come from the verdict if it verified any block. Otherwise they come from status
+    files that agree, or from the certified blocks.
     """
     if verdict is not None and verdict.checked.get("blocks"):
         return verdict.accounts
-    return confirmed(view, lambda status: status.accounts)
+    return corroborated(view, lambda status: status.accounts, summarize_accounts)
 
 
 def account_table(accounts: Mapping[str, AccountRow]) -> list[list[str]]:
@@ -37,8 +38,8 @@ def account_table(accounts: Mapping[str, AccountRow]) -> list[list[str]]:
 
 
 def describe_unpaid(view: RunView) -> list[str]:
-    """Return why it has no pay yet, for each newcomer whose directory is here."""
-    summary, founders = accounts_view(view), view.members_of(None)
+    """Return why it has no pay yet, by its own node's word, for each newcomer that runs here."""
+    summary, founders = confirmed(view, lambda status: status.accounts), view.members_of(None)
     if summary is None or not summary.has_stake or view.end:
         return []
     own = (name for name in summary.accounts if name in view.peers and name not in founders)
