@@ -15,6 +15,7 @@ from torchbft.cli.options import Json, RunDirectory
 from torchbft.cli.output import ExitCode, print_result
 from torchbft.cli.verify import describe_failure
 from torchbft.features.audit.view import audit_view
+from torchbft.features.credit.view import accounts_view
 from torchbft.features.gossip.view import describe_checks, gossip_view
 from torchbft.features.screening.view import abstentions, screening_view
 from torchbft.inference.serving_log import describe_summary, read_summary
@@ -168,6 +169,9 @@ def status_data(view: RunView, now: float, verdict: Verdict | None = None) -> di
     last_round = view.agreed(view.last_round)
     metrics = latest_metrics(view)
     health = health_of(view, verdict)
+    standings, audits = standings_view(view, verdict), audit_view(view).summary
+    # These replace each status file's own, so that no key shows what a single file claims.
+    agreed = {"standings": standings, "accounts": accounts_view(view, verdict), "audits": audits}
     unsigned = {
         "health": health,
         "contributions": contributions(view, health),
@@ -184,14 +188,14 @@ def status_data(view: RunView, now: float, verdict: Verdict | None = None) -> di
         "last_round": last_round,
         "ordering": consensus_stats(view, verdict),
         "unverified_reports": unverified_reports(view, verdict),
-        "audits": audit_view(view).summary,
+        "audits": audits,
         "screening": screening_view(view),
         "metrics": metrics and {**asdict(metrics), "summary": metrics.summary},
-        "standings": standings_view(view, verdict),
+        "standings": standings,
         "end": view.end,
         "gossip": gossip_view(view),
         "run_file_problem": view.spec_problem,
-        "peers": {name: _peer_data(view, peer) for name, peer in view.peers.items()},
+        "peers": {name: _peer_data(view, peer, agreed) for name, peer in view.peers.items()},
     }
     return {
         **unsigned,
@@ -201,7 +205,7 @@ def status_data(view: RunView, now: float, verdict: Verdict | None = None) -> di
     }
 
 
-def _peer_data(view: RunView, peer: PeerView) -> dict[str, Any]:
+def _peer_data(view: RunView, peer: PeerView, agreed: dict[str, Any]) -> dict[str, Any]:
     latest = peer.last_evaluation
     roots = [ended.root for _, ended in sorted(peer.rounds.items()) if ended.root]
     return {
@@ -214,5 +218,5 @@ def _peer_data(view: RunView, peer: PeerView) -> dict[str, Any]:
         "root": roots[-1] if roots else "",
         "running": bool(peer.is_running),
         "last_seen": peer.last_at,
-        "status": peer.status,
+        "status": peer.status and msgspec.structs.replace(peer.status, **agreed),
     }

@@ -21,7 +21,7 @@ from torchbft.node.telemetry.run_state import Presence, RunState, run_state
 from torchbft.primitives.shares import WINDOW
 from torchbft.primitives.telemetry import RoundEnded, RunEnded
 from torchbft.report.run_view import RunView, confirmed, median
-from torchbft.report.standings import standings_view
+from torchbft.report.standings import outdated_note, standings_view
 from torchbft.verify.findings import Verdict
 from torchbft.verify.run_directory import unstarted_error
 
@@ -62,6 +62,9 @@ def health_of(view: RunView, verdict: Verdict | None = None) -> Health:
         _damage(view, verdict),
     )
     health = diagnose(symptoms)
+    if outdated := outdated_note(view, verdict):
+        note = Finding("outdated", outdated, needs_action=False)
+        health = replace(health, findings=(*health.findings, note))
     if error := unstarted_error(view.run_dir, run):
         note = Finding("not-started", f"{error.what}; {error.hint}", needs_action=False)
         return replace(health, findings=(note, *health.findings))

@@ -189,7 +189,7 @@ class PbftChain:
     def on_applied(self, height: int, result: FinalizeResult) -> None:
         """Take the application hash and the validator updates that a block produced."""
         self.app_hash = result.app_hash
-        self.sets.follow(self.blocks[height].block)
+        self.sets.on_applied(self.blocks[height].block, result)
 
     def forget(self, height: int) -> None:
         """Release a block. The last one applied must stay."""
@@ -205,15 +205,23 @@ def apply_block(chain: MergedChain, application: RoundApplication, height: int) 
     return result
 
 
-def load_chain(run: RunSpec, folders: Sequence[Path], findings: Findings) -> MergedChain:
-    """Read, check and merge the block logs of these peer directories."""
+def load_chain(
+    run: RunSpec,
+    folders: Sequence[Path],
+    findings: Findings,
+    replayed: RoundApplication | None = None,
+) -> MergedChain:
+    """Read, check and merge the block logs of these peer directories.
+
+    ``replayed`` is as in ``ValidatorSets``.
+    """
     chain: MergedChain
     if run.ledger.kind == "cometbft":
         from torchbft.cometbft.verifier import CometChain  # other runs load nothing of CometBFT
 
         chain = CometChain(run, findings)
     else:
-        chain = PbftChain(run.run_id, ValidatorSets(run), findings)
+        chain = PbftChain(run.run_id, ValidatorSets(run, replayed), findings)
     for folder in folders:
         chain.add(list(log_records(folder / chain.log_name, findings)))
     return chain

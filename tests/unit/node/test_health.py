@@ -235,6 +235,14 @@ def test_a_run_stalls_without_a_quorum_or_in_an_overlong_round(up, quiet, played
     assert (health.run.state, health.needs_action) == (state, state == "stalled")
 
 
+@pytest.mark.parametrize(("quiet", "is_named"), [(60, False), (600, True)])
+def test_a_long_wait_before_any_round_is_timed_is_named_without_an_alarm(quiet, is_named):
+    presence = Presence(quiet, NAMES, waiting_for=[NAMES[1]])
+    health = diagnose(RunSymptoms(RUN, [], presence=presence))
+    assert (health.run.state, health.needs_action) == ("running", False)
+    assert (NAMES[1] in health.run.reason) == is_named
+
+
 def test_a_run_that_nobody_judges_is_not_protected():
     assert findings([], screening=ScreeningSummary(0, 3, "why")) == [("not-screened", "", True)]
     assert diagnose(RunSymptoms(RUN, [], screening=ScreeningSummary(9, 3))).protected.state == "yes"

@@ -89,6 +89,13 @@ def test_verdict_is_shown(make_run: Make) -> None:
     assert "at least 5 of 7 votes (" not in bad.text
 
 
+def test_a_failed_verification_is_in_the_summary_and_unfolds_nothing(make_run: Make) -> None:
+    verdict = Verdict({"blocks": 6}, (Problem("blocks.log", "byte 7 is damaged"),))
+    html = render(load_run_view(make_run(2)), verdict)
+    assert "byte 7 is damaged" in html.partition("<details")[0]
+    assert "<details open" not in html
+
+
 def test_a_malformed_payload_shows_the_verifiers_diagnosis(make_run: Make) -> None:
     result = MemberResult("peer-f", "malformed", "payload", "f+1 signed observations", "odd bytes")
     verified = VerifiedRound(3, False, "", (), (result,))

@@ -397,7 +397,7 @@ def test_keys_of_a_past_epoch_certify_nothing_in_any_log_order(
     rotated = ValidatorSet(Validator(name, key.public) for name, key in fresh.items())
     chain.sets = SimpleNamespace(  # type: ignore[assignment]
         at=lambda height: rotated if height > 3 else genesis_validators(run),
-        follow=lambda block: None,
+        on_applied=lambda block, result: None,
     )
     replay_of(run, proven, chain)
     assert "other 0: block 4: invalid signature from peer-a" in problem_text(chain.findings)

@@ -1,4 +1,4 @@
-"""The audits of a run, from the verified ledger or else from the nodes' unsigned status files."""
+"""The audits of a run, from the verified ledger or else as ``corroborated`` finds them."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from dataclasses import dataclass
 
 import msgspec
 
+from torchbft.features.audit.ledger.summary import summarize
 from torchbft.primitives.telemetry import AuditSummary
-from torchbft.report.run_view import LEDGER, UNSIGNED, RunView, confirmed
+from torchbft.report.run_view import LEDGER, UNSIGNED, RunView, corroborated
 from torchbft.verify.findings import Exposure, Verdict, VerifiedAudit
 
 
@@ -32,13 +33,14 @@ class AuditView:
 
 
 def audit_view(view: RunView, verdict: Verdict | None = None) -> AuditView:
-    """Return the audits of a run. Without a verdict, take the median node's status."""
+    """Return the audits of a run. They have each member's status, so no single file decides."""
     if verdict is not None and verdict.audits is not None:
         known, summary = verdict.audits, verdict.audits.summary
         return AuditView("", summary, summary.overhead, known.audits, LEDGER, known.exposures)
-    reported = confirmed(view, lambda status: status.audits)
-    if reported and (view.spec is None or view.spec.audit is not msgspec.UNSET):
-        return AuditView("", reported, reported.overhead)
+    if view.spec is None or view.spec.audit is not msgspec.UNSET:
+        reported = corroborated(view, lambda status: status.audits, summarize)
+        if reported:
+            return AuditView("", reported, reported.overhead)
     return AuditView(_why_none(view))
 
 

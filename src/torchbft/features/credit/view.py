@@ -38,11 +38,14 @@ def account_table(accounts: Mapping[str, AccountRow]) -> list[list[str]]:
 
 
 def describe_unpaid(view: RunView) -> list[str]:
-    """Return why it has no pay yet, by its own node's word, for each newcomer that runs here."""
-    summary, founders = confirmed(view, lambda status: status.accounts), view.members_of(None)
-    if summary is None or not summary.has_stake or view.end:
+    """Return why it has no pay yet, for each newcomer that runs here."""
+    newcomers = view.peers.keys() - {*view.members_of(None)}
+    reported = confirmed(view, lambda status: status.accounts)
+    if not newcomers or reported is None or not reported.has_stake or view.end:
         return []
-    own = (name for name in summary.accounts if name in view.peers and name not in founders)
+    # A newcomer that joined through state sync has no blocks to replay, only its own node's word.
+    summary = accounts_view(view) or reported
+    own = (name for name in summary.accounts if name in newcomers)
     reasons = {name: unpaid_reason(summary.accounts[name]) for name in own}
     return [f"{name} {reason}" for name, reason in reasons.items() if reason]
 

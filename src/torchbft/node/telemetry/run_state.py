@@ -25,6 +25,8 @@ from torchbft.primitives.wording import first_few, format_seconds, format_time
 
 STALL_SECONDS, STALL_ROUNDS = 30.0, 10
 """A run has stalled once a round has lasted so many seconds, and as long as so many usual ones."""
+UNTIMED_SECONDS = 120.0
+"""Before a round is timed, a longer wait is named. It is no alarm, since a round can take hours."""
 NAMED = 6
 RESUME = "To resume it, start the same scripts again"
 
@@ -105,12 +107,15 @@ def run_state(
     if (stalled := _without_quorum(run, presence)) is not None:
         return stalled if rounds or quiet >= STALL_SECONDS else RunState("starting", stalled.reason)
     limit = stall_limit(durations := round_durations(rounds))
-    if limit is None or quiet < limit:
+    if quiet < (limit or UNTIMED_SECONDS) or (limit is None and run.is_gossip):
         return RunState("running")
-    usual = format_seconds(statistics.median(durations))
-    reason = f"no round has ended since {format_time(presence.since)}, and one took {usual}"
+    reason = f"no round has ended since {format_time(presence.since)}"
     awaited = first_few(sorted(presence.waiting_for), NAMED) or "the members"
-    return RunState("stalled", reason, f"Check that the scripts of {awaited} are still training")
+    check = f"that the scripts of {awaited} are still training"
+    if limit is None:
+        return RunState("running", f"{reason}; if that is too long for a round, check {check}")
+    usual = format_seconds(statistics.median(durations))
+    return RunState("stalled", f"{reason}, and one took {usual}", f"Check {check}")
 
 
 def _ended(end: RunEnded, run: RunSpec, rounds: Sequence[RoundEnded], resume: str) -> RunState:
