@@ -1,7 +1,8 @@
 """A simulated group that makes collective calls in virtual time, with attackers and byte counts.
 
 As in a real node, tensors are fetched by digest. A fetch completes when some holder serves the
-part, after the transfer time on the simulated network.
+part, after the transfer time on the simulated network. The messages of the unanimous path cross
+that network too, and may be lost without notice.
 """
 
 from __future__ import annotations
@@ -20,18 +21,27 @@ from simulations.collective_attacks import ByzantineCollectivePeer
 from torchbft.distributed.allreduce import arithmetic, reduction
 from torchbft.distributed.allreduce.decisions import num_parts
 from torchbft.distributed.allreduce.interface import (
+    Attempt,
     BeginCall,
     CallAccusation,
+    CallAgreed,
     CallDecided,
     CallSuspicion,
+    Compute,
+    Computed,
+    Delivered,
+    FallBack,
     FetchPart,
     PartStored,
     ReduceSlice,
     SliceReduced,
+    StartCall,
+    Transmit,
 )
 from torchbft.distributed.allreduce.messages import CallSpec, split_leaves
 from torchbft.distributed.allreduce.peer import CollectivePeer, CollectiveTimeouts
 from torchbft.distributed.allreduce.state import RankGroup
+from torchbft.distributed.allreduce.unanimous.route import route_of
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.evidence import Evidence
@@ -58,6 +68,9 @@ class MemberHost:
     decided: dict[int, CallDecided] = field(default_factory=dict)
 
     specs: dict[int, CallSpec] = field(default_factory=dict)
+    inputs: dict[int, Tensor | None] = field(default_factory=dict)
+    unanimous: set[int] = field(default_factory=set)
+    """The calls that ended without the ledger."""
     accused: list[Evidence] = field(default_factory=list)
     suspected: list[CallSuspicion] = field(default_factory=list)
 
@@ -71,6 +84,7 @@ class CollectiveCluster:
         attackers: The adversary for each Byzantine rank.
         conditions: The network's latency, bandwidth and loss.
         timeouts: The members' timeouts.
+        tries_unanimity: Begin calls as a real host does. By default they go straight to the ledger.
 
     Attributes:
         payload_bytes: Tensor bytes sent plus received, per member.
@@ -92,6 +106,7 @@ class CollectiveCluster:
         attackers: Mapping[int, BuildAdversary] | None = None,
         conditions: NetworkConditions = HEALTHY,
         timeouts: CollectiveTimeouts = TIMEOUTS,
+        tries_unanimity: bool = False,
     ) -> None:
         self.names = peer_names(members)
         self._adversaries = {self.names[i]: adversary for i, adversary in (attackers or {}).items()}
@@ -104,7 +119,7 @@ class CollectiveCluster:
 
         self.control_bytes: Counter[PeerId] = Counter()
 
-        self._timeouts = timeouts
+        self._timeouts, self._tries_unanimity = timeouts, tries_unanimity
         random = Random(f"collectives/{seed}")
         self.cluster = Cluster(
             self.names,
@@ -142,19 +157,28 @@ class CollectiveCluster:
                 continue
             own = spec if isinstance(spec, CallSpec) else spec[name]
             contribute = getattr(self.machine(name), "contributes", lambda tensor: tensor)
-            pieces = [] if tensor is None else self._split(own, contribute(tensor))
-            leaves = arithmetic.part_digests(self.group.id, number, pieces)
-            host = self.hosts[name]
-            host.specs[number] = own
-            for digest, piece in zip(split_leaves(leaves), pieces, strict=True):
-                host.tensors[number, digest] = piece
-            valid = tuple(not arithmetic.is_invalid_part(own, piece) for piece in pieces)
-            begin = BeginCall(number, own, leaves, valid)
-            self.cluster.feed(name, begin, (delays or {}).get(name, 0.0))
+            vector = (
+                None if tensor is None else arithmetic.flatten_to_cpu(contribute(tensor)).clone()
+            )
+            self.hosts[name].specs[number], self.hosts[name].inputs[number] = own, vector
+            data = None if vector is None else arithmetic.as_bytes(vector)
+            start = StartCall(number, own, data, self._timeouts.arrival)
+            event = start if self._tries_unanimity else self._begin(name, number, Attempt())
+            self.cluster.feed(name, event, (delays or {}).get(name, 0.0))
 
-    def _split(self, spec: CallSpec, tensor: Tensor) -> list[Tensor]:
+    def _begin(self, name: PeerId, number: int, attempt: Attempt) -> BeginCall:
+        """Serve a member's tensor for the ledger."""
+        host = self.hosts[name]
+        spec, vector = host.specs[number], host.inputs.pop(number)
+        if vector is not None and attempt.began_at is not None:
+            vector = getattr(self.machine(name), "recommits", lambda same: same)(vector)
         parts = num_parts(spec, len(self.names))
-        return arithmetic.split_parts(arithmetic.flatten_to_cpu(tensor).clone(), parts)
+        pieces = [] if vector is None else arithmetic.split_parts(vector, parts)
+        leaves = arithmetic.part_digests(self.group.id, number, pieces)
+        for digest, piece in zip(split_leaves(leaves), pieces, strict=True):
+            host.tensors[number, digest] = piece
+        valid = tuple(not arithmetic.is_invalid_part(spec, piece) for piece in pieces)
+        return BeginCall(number, spec, leaves, valid, attempt)
 
     def run(self, number: int, *, seconds: float = 60.0) -> bool:
         """Run until the call has finished, or for at most ``seconds``. Return whether it has."""
@@ -166,7 +190,7 @@ class CollectiveCluster:
         return all(number in self.hosts[name].decided for name in up)
 
     def result(self, name: PeerId, number: int) -> Tensor:
-        """Return a member's result of an all-reduce, with shape (D,)."""
+        """Return a member's flat result. That of a gather is all rows in order."""
         host = self.hosts[name]
         decided, spec = host.decided[number], host.specs[number]
         if decided.result:
@@ -175,14 +199,27 @@ class CollectiveCluster:
             torch.cat([host.tensors[number, digest] for digest in leaves])
             for leaves in decided.leaves.values()
         ]
-        return arithmetic.combine(spec, rows, len(self.names))
+        if spec.op == "gather":
+            return torch.cat(rows) if rows else torch.empty(0)
+        return arithmetic.combine_whole(spec, rows, len(self.names))
 
     def _on_message(self, sender: PeerId, message: bytes) -> None:
         self.control_bytes[sender] += len(message)
 
     def _on_effect(self, peer: PeerId, effect: Effect, now: float) -> list[tuple[float, object]]:
         host = self.hosts[peer]
-        if isinstance(effect, FetchPart):
+        if isinstance(effect, Transmit):
+            self._transmit(peer, effect)
+        elif isinstance(effect, Compute):
+            return [(0.0, Computed(effect.call, effect.function()))]
+        elif isinstance(effect, CallAgreed):
+            self._on_agreed(peer, effect)
+        elif isinstance(effect, FallBack):
+            for digest, data in effect.parts.items():
+                tensor = arithmetic.tensor_from_bytes(data, host.specs[effect.call])
+                host.tensors[effect.call, digest] = tensor
+            return [(0.0, self._begin(peer, effect.call, effect.attempt))]
+        elif isinstance(effect, FetchPart):
             self._fetch(peer, effect)
         elif isinstance(effect, ReduceSlice):
             return [(0.0, SliceReduced(effect, self._reduce(peer, effect)))]
@@ -195,6 +232,32 @@ class CollectiveCluster:
         else:
             reject_effect(peer, effect, now)
         return []
+
+    def _transmit(self, sender: PeerId, effect: Transmit) -> None:
+        now = self.cluster.clock.now
+        for receiver, label, data in effect.messages:
+            self.payload_bytes[sender] += len(data)
+            self.payload_bytes[receiver] += len(data)
+            for at in self.cluster.network.arrivals(sender, receiver, len(data), now):
+                self.cluster.feed(receiver, Delivered(sender, label, bytearray(data)), at - now)
+
+    def _on_agreed(self, peer: PeerId, agreed: CallAgreed) -> None:
+        """Record a unanimous result as the ledger would report it."""
+        host, number = self.hosts[peer], agreed.call
+        spec, keys = host.specs[number], [bytes([place]) for place in range(len(agreed.parts))]
+        for key, data in zip(keys, agreed.parts, strict=True):
+            host.tensors[number, key] = arithmetic.tensor_from_bytes(data, spec)
+        host.unanimous.add(number)
+        del host.inputs[number]
+        accepted, route = (
+            (PeerId(spec.root),) if spec.root else self.names,
+            route_of(spec, self.names),
+        )
+        if route is not None and route.is_sliced:
+            host.decided[number] = CallDecided(number, accepted, result=dict(enumerate(keys)))
+        else:
+            leaves = {name: (key,) for name, key in zip(accepted, keys, strict=False)}
+            host.decided[number] = CallDecided(number, accepted, leaves)
 
     def _reduce(self, peer: PeerId, order: ReduceSlice) -> bytes:
         """Compute a slice, and let an adversary tamper with the outcome."""

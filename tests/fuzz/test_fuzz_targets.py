@@ -54,6 +54,7 @@ DEFECTS = {
     "checkpoint_votes": ("features.chain.contract.signatures.recover", lambda *_: ADDRESS),
     "objects": ("distributed.object_decoder.INPUT_ERRORS", ()),
     "mailbox": ("distributed.mailbox.DecodeError", KeyError),
+    "unanimous": ("distributed.allreduce.unanimous.machine.Dissent", KeyError),
     "hellos": ("inference.sessions.Admissions.missing", lambda *_: [1, 2]),
     "claims": ("inference.receipts.signer.ReceiptSigner._check_text", lambda *_: None),
     "batches": ("inference.user_code.UserCodeError", lambda *_, code: KeyError()),

@@ -1,7 +1,7 @@
 """Run a script as a Byzantine rank: ``python byzantine_rank.py SCRIPT ARGUMENTS``.
 
 In the first reductions it contributes -10 times its gradient. After that its gradients are honest,
-but it multiplies the slices that it reduces by -10.
+but it takes every call to the ledger, and multiplies the slices that it reduces there by -10.
 """
 
 import runpy
@@ -9,7 +9,7 @@ import sys
 from typing import Any
 
 from torchbft.distributed.allreduce import reduction
-from torchbft.distributed.allreduce.state import WindowKind
+from torchbft.distributed.allreduce.state import GroupState, WindowKind
 from torchbft.distributed.host import CollectiveHost
 from torchbft.distributed.process_group import ProcessGroupBFT
 
@@ -33,6 +33,7 @@ def work(spec: Any, order: Any, rows: Any, members: int) -> Any:
     return found * -10 if sums > POISONED_SUMS and order.kind is WindowKind.RESULT else found
 
 
+GroupState.may_be_unanimous = lambda state, number: sums <= POISONED_SUMS  # type: ignore[method-assign]
 ProcessGroupBFT.call = call  # type: ignore[method-assign]
 CollectiveHost.__init__.__kwdefaults__["reduce"] = work
 sys.argv = [script, *arguments]

@@ -14,6 +14,7 @@ import warnings
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -25,6 +26,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
 import torchbft
+from torchbft.distributed.process_group import GroupOptions
 
 RANKS = 4
 DTYPES = ["float16", "bfloat16", "float32", "float64", "complex64", "complex128"]
@@ -221,6 +223,28 @@ def device_mesh():
 
 
 @case
+def mesh_with_another_backend():
+    options = GroupOptions() if dist.get_backend() == "torchbft" else None
+    override = {0: (dist.get_backend(), options), 1: dist.get_backend()}
+    mesh = init_device_mesh("cpu", (2, 2), backend_override=override)
+    return [summed(values(3), group=mesh.get_group(dimension)) for dimension in (0, 1)]
+
+
+@case
+def pipeline():
+    from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
+
+    torch.manual_seed(rank)
+    layer, losses = nn.Linear(3, 3), []
+    stage = PipelineStage(layer, rank, RANKS, torch.device("cpu"))
+    schedule = ScheduleGPipe(stage, 4, loss_fn=nn.functional.mse_loss)
+    target = {"target": values(8, 3), "losses": losses} if rank == RANKS - 1 else {}
+    schedule.step(*[values(8, 3)] * (rank == 0), **target)
+    return [loss.detach() for loss in losses], gradients(layer)
+
+
+@case
+@patch.dict(os.environ, TORCHBFT_TRUST="shards")
 def fsdp2_and_checkpoint():
     from torch.distributed import checkpoint
     from torch.distributed.fsdp import fully_shard
@@ -284,6 +308,7 @@ def train_joined(**options):
 
 
 @case
+@patch.dict(os.environ, TORCHBFT_TRUST="join")
 def ddp_join():
     try:
         train_joined(throw_on_early_termination=True)

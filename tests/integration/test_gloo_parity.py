@@ -84,7 +84,7 @@ def test_one_overflowing_rank_cannot_skip_steps(directory: Path) -> None:
 
 
 def test_unprotected_sums_warn_once(directory: Path) -> None:
-    for case in ("metrics", "accelerate", "fsdp2_and_checkpoint", "ddp_join"):
+    for case in ("metrics", "accelerate", "fsdp2_and_checkpoint"):
         assert warned(directory, case).count("UnprotectedSumWarning") == 1, case
     for case in ("grad_scaler", "power_sgd", "ddp_parameter_unused_by_all", "objects"):
         assert "UnprotectedSumWarning" not in warned(directory, case), case

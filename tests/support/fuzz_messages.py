@@ -22,13 +22,19 @@ import numpy as np
 import tomlkit
 import torch
 from msgspec.structs import replace
+from simulations.collective_cluster import CollectiveCluster
+from simulations.unanimous_attacks import Tamperer
 from torch import nn
 
 from chain_runs import FOUNDERS, signed_by
+from collective_calls import agree, tensors
 from fuzz_input import mutated, mutated_message, spliced
 from fuzz_ledger import history, run_of
 from receipt_ranks import claim_of, signer_of
 from torchbft.distributed import mailbox as mail
+from torchbft.distributed.allreduce.messages import CallSpec
+from torchbft.distributed.allreduce.unanimous.route import Hop
+from torchbft.distributed.collective_calls import RULE
 from torchbft.distributed.object_decoder import decode_object
 from torchbft.features.chain.contract.encoding import Deployment
 from torchbft.features.chain.contract.signatures import (
@@ -383,13 +389,16 @@ def objects(c):
 
 
 async def receive(messages):
-    plane = Mock()
-    plane.fetch = lambda key, length, holders, check, done: check(b"data") and done(b"data")
-    box = mail.Mailbox("a", plane, Mock())
+    def reply(requests):
+        for peer, label, _ in requests:
+            loop.call_soon(box.on_data, peer, label[:-2] + bytes([mail.DATA, 0]), b"data")
+
+    loop = asyncio.get_running_loop()
+    box = mail.Mailbox(Mock(send=reply), Mock())
     receiving = asyncio.ensure_future(box.receive("b", 0, 4))
     for message in messages:
         box.on_message("b", mail.MAIL + message)
-        for _ in range(3):
+        for _ in range(4):
             await asyncio.sleep(0)
     receiving.cancel()
     with contextlib.suppress(asyncio.CancelledError, HaltError):
@@ -399,9 +408,25 @@ async def receive(messages):
 
 
 def mailbox(c):
-    offer = replace(mail.make_offer(0, b"data"), token=bytes(32))
+    offer = mail.MailOffer(0, 4, bytes(16))
     sent = (mail._Offers(1, (offer,)), mail._Receipt(offer.token), mail._Offers(2, (offer, offer)))
     return asyncio.run(receive([mutated_message(message, c) for message in sent]))
+
+
+def unanimous(c):
+    """Whatever one member sends on the unanimous path, the others end with the same result."""
+
+    class Fuzzer(Tamperer):
+        def sends(self, to, hop, data):
+            return spliced(bytes(data), c) if hop == changed else data
+
+    changed, mode = c.pick([*Hop]), c.pick(("strict", "unfiltered", "commitment"))
+    spec = CallSpec("all_reduce", mode, "sum", "float32", (c.pick((3, 40_000)),), RULE)
+    group = CollectiveCluster(4, attackers={c.below(4): Fuzzer}, tries_unanimity=True)
+    group.call(1, spec, tensors(group, d=spec.shape[0]))
+    assert group.run(1)
+    agree(group)
+    return "accepted" if group.hosts[group.honest[0]].unanimous else "rejected"
 
 
 # --- Serving ranks --------------------------------------------------------------------------------

@@ -23,6 +23,7 @@ EXAMPLES = {
     messages.checkpoint_votes: 40,
     messages.objects: 200,
     messages.mailbox: 60,
+    messages.unanimous: 20,
     messages.hellos: 50,
     messages.claims: 100,
     messages.batches: 150,

@@ -6,12 +6,14 @@ from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future as ThreadFuture
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, Literal, get_args
 
 import torch.distributed as dist
 from torch import Tensor
 
 from torchbft.distributed.allreduce.messages import CallSpec
+from torchbft.distributed.allreduce.peer import CollectiveTimeouts
 from torchbft.distributed.allreduce.state import RankGroup
 from torchbft.distributed.host import CallResult
 from torchbft.primitives.errors import PreconditionError
@@ -40,13 +42,13 @@ class GroupOptions:
             including incorrect values.
         rule: The aggregation rule of the strict and robust modes.
         checks: In the robust mode, the probability that an incorrect slice is detected.
-        encrypt: Encrypt tensors in transit. If False, only their sender is authenticated.
+        encrypt: If False, the calls that go through the ledger send their tensors in plaintext.
         host: The address at which the other ranks reach this one; by default that of the interface
-            that routes to ``MASTER_ADDR``.
+            that routes to the store's host.
         key: This rank's long-term identity key. Required if ``publics`` is set.
-        publics: Every rank's 32-byte public key, in rank order. Without them, any rank could
-            impersonate others while the group forms. With them, ``init_process_group`` raises
-            ``HaltError`` if one tries.
+        publics: Every rank's 32-byte public key, in rank order. Ranks on several hosts need them,
+            or any rank could impersonate others while the group forms. With them,
+            ``init_process_group`` raises ``HaltError`` if one tries.
         trusted_globals: Classes and functions that the object collectives may call, in addition to
             those of plain data and tensors. A Byzantine rank chooses their arguments and state.
 
@@ -70,6 +72,8 @@ class GroupOptions:
     key: SigningKey | None = None
     publics: Sequence[bytes] = ()
     trusted_globals: Sequence[Callable[..., Any]] = ()
+
+    _timeout = None  # a DeviceMesh reads this from any backend's options
 
     def __post_init__(self) -> None:
         if self.mode not in (None, *get_args(Mode)):
@@ -107,6 +111,7 @@ class CollectiveCalls(dist.ProcessGroup):
     """The calls of a group. ``ProcessGroupBFT`` implements them, and documents them in full."""
 
     options: GroupOptions
+    pace: CollectiveTimeouts
 
     @property
     @abstractmethod
@@ -125,6 +130,7 @@ class CollectiveCalls(dist.ProcessGroup):
         *,
         into: Tensor | None = None,
         may_overflow: bool = False,
+        timeout: timedelta | None = None,
     ) -> ThreadFuture[CallResult]:
         """Start the group's next collective call."""
 
@@ -137,5 +143,5 @@ class CollectiveCalls(dist.ProcessGroup):
         """Raise MisuseError if the group was destroyed."""
 
     @abstractmethod
-    def warn_once(self, warning: Warning, stacklevel: int = 1) -> None:
+    def warn_once(self, warning: Warning) -> None:
         """Issue a warning, unless this group has issued the same text before."""

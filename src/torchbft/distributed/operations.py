@@ -1,7 +1,7 @@
 """torch's ``ProcessGroup`` methods, expressed as the group's collective calls and transfers.
 
-``reduce`` is an all-reduce, ``gather`` an all-gather and ``scatter`` a broadcast, of which each
-rank keeps its share. Where torch renamed a method, both names are defined.
+``reduce`` is an all-reduce whose result only the root keeps. Where torch renamed a method, both
+names are defined.
 """
 
 from __future__ import annotations
@@ -17,9 +17,10 @@ from torch import Tensor
 from torch._C._distributed_c10d import _create_work_from_future
 
 from torchbft.distributed.allreduce import arithmetic
-from torchbft.distributed.allreduce.messages import CallSpec
+from torchbft.distributed.allreduce.messages import BARRIER
 from torchbft.distributed.callers import Purpose, find_purpose
 from torchbft.distributed.collective_calls import CollectiveCalls
+from torchbft.distributed.guards import Guards
 from torchbft.distributed.host import CallResult
 from torchbft.distributed.objects import clear_padding
 from torchbft.distributed.reductions import Reductions
@@ -28,8 +29,6 @@ from torchbft.distributed.work import Step, Work, write_tensor
 from torchbft.primitives.errors import HaltError, PreconditionError
 
 # mypy: disable-error-code="override, assignment"
-
-BARRIER = CallSpec("barrier", "commitment", "gather", "uint8", ())
 
 
 def _unsupported(operation: str) -> Callable[..., NoReturn]:
@@ -44,6 +43,7 @@ def _unsupported(operation: str) -> Callable[..., NoReturn]:
 class Operations(CollectiveCalls):
     """The part of ``ProcessGroupBFT`` that ``torch.distributed`` calls."""
 
+    guards: Guards
     reductions: Reductions
     transfers: Transfers
 
@@ -53,19 +53,20 @@ class Operations(CollectiveCalls):
         """See ``torch.distributed.all_reduce``."""
         tensor = _only("all_reduce", tensors)
         purpose = find_purpose(tensor, opts)
-        work = Work([self.reductions.all_reduce(tensor, _op(opts), purpose)], [tensor])
+        work = Work([self.reductions.all_reduce(tensor, _op(opts), purpose)], [tensor], opts)
         if purpose is Purpose.ACTIVE_RANKS:  # DDP calls result() in C++, which Python cannot define
             return _create_work_from_future(work.get_future())
         return work
 
     def allreduce_coalesced(self, tensors: list[Tensor], opts: Any = None) -> dist.Work:
         """See ``torch.distributed.all_reduce_coalesced``."""
-        return Work([self.reductions.all_reduce(tensor, _op(opts)) for tensor in tensors], tensors)
+        steps = [self.reductions.all_reduce(x, _op(opts), find_purpose(x, opts)) for x in tensors]
+        return Work(steps, tensors, opts)
 
     def reduce(self, tensors: list[Tensor], opts: Any) -> dist.Work:
         """See ``torch.distributed.reduce``. The other ranks' tensors are left unchanged."""
         tensor, is_root = _only("reduce", tensors), _root(self, opts) == self.rank()
-        return Work([self.reductions.reduce(tensor, _op(opts), is_root)], [tensor])
+        return Work([self.reductions.reduce(tensor, _op(opts), is_root)], [tensor], opts)
 
     def reduce_scatter(
         self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any = None
@@ -75,7 +76,9 @@ class Operations(CollectiveCalls):
         _check_count("reduce_scatter", pieces, self.size())
         _check_fit("reduce_scatter", [output], pieces[self.rank()])
         whole, sizes = _concatenate(pieces), [piece.numel() for piece in pieces]
-        return Work([self.reductions.reduce_scatter(output, whole, sizes, _op(opts))], outputs)
+        return Work(
+            [self.reductions.reduce_scatter(output, whole, sizes, _op(opts))], outputs, opts
+        )
 
     def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> dist.Work:
         """See ``torch.distributed.reduce_scatter_tensor``."""
@@ -90,7 +93,7 @@ class Operations(CollectiveCalls):
             _check_fit("reduce_scatter", [tensor], output, self.size())
             sizes = [output.numel()] * self.size()
             steps.append(self.reductions.reduce_scatter(output, tensor, sizes, _op(opts)))
-        return Work(steps, outputs)
+        return Work(steps, outputs, opts)
 
     # Gathering. An excluded rank's row is filled with zeros.
 
@@ -99,7 +102,7 @@ class Operations(CollectiveCalls):
     ) -> dist.Work:
         """See ``torch.distributed.all_gather``."""
         (rows,) = outputs
-        return Work([_gather_rows(self, rows, _only("all_gather", inputs))], rows)
+        return Work([_gather_rows(self, rows, _only("all_gather", inputs))], rows, opts)
 
     def allgather_coalesced(
         self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None
@@ -107,7 +110,7 @@ class Operations(CollectiveCalls):
         """See ``torch.distributed.all_gather_coalesced``. ``outputs`` has one list per rank."""
         pairs = zip(zip(*outputs, strict=True), inputs, strict=True)
         steps = [_gather_rows(self, rows, tensor) for rows, tensor in pairs]
-        return Work(steps, [row for rows in outputs for row in rows])
+        return Work(steps, [row for rows in outputs for row in rows], opts)
 
     def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> dist.Work:
         """See ``torch.distributed.all_gather_into_tensor``."""
@@ -118,49 +121,62 @@ class Operations(CollectiveCalls):
     ) -> dist.Work:
         """Run ``all_gather_single`` on each pair of tensors."""
         pairs = zip(outputs, inputs, strict=True)
-        return Work([_gather_into(self, *pair) for pair in pairs], outputs)
+        return Work([_gather_into(self, *pair) for pair in pairs], outputs, opts)
 
-    def gather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any) -> dist.Work:
-        """See ``torch.distributed.gather``."""
-        if _root(self, opts) == self.rank():
-            return self.allgather(outputs, inputs)
-        return Work([_gather(self, _only("gather", inputs), lambda rows: None)])
-
-    def gather_single(self, output: Tensor, tensor: Tensor, opts: Any) -> dist.Work:
-        """See ``torch.distributed.gather_single``."""
-        if _root(self, opts) == self.rank():
-            return self.all_gather_single(output, tensor)
-        return self.gather([], [tensor], opts)
-
-    # Distributing. Even a Byzantine source gives all ranks the same tensors.
+    # Even a Byzantine source gives all ranks the same tensors.
 
     def broadcast(self, tensors: list[Tensor], opts: Any) -> dist.Work:
         """See ``torch.distributed.broadcast``."""
-        tensor, root = _only("broadcast", tensors), _root(self, opts)
-        sent = _movable(tensor) if root == self.rank() else _placeholder(tensor, tensor.shape)
+        tensor = _only("broadcast", tensors)
+        self.guards.check_caller(tensor)
+        if (step := self.guards.synchronize(tensor)) is not None:
+            return Work([step], [tensor], opts)
+        root = _root(self, opts)
+        sent = _movable(tensor) if root == self.rank() else _placeholder(tensor)
         step = _broadcast(self, root, sent, lambda row: write_tensor(tensor, row))
-        return Work([step], [tensor])
+        return Work([step], [tensor], opts)
+
+    # Direct transfers. A part that does not arrive is filled with zeros.
+
+    def gather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any) -> dist.Work:
+        """See ``torch.distributed.gather``."""
+        tensor, root = _only("gather", inputs), _root(self, opts)
+        rows = outputs[0] if root == self.rank() else []
+        if root == self.rank():
+            _check_count("gather", rows, self.size())
+            _check_fit("gather", rows, tensor)
+        self.guards.check_caller(tensor)
+        what = f"gather of {_describe(tensor)} to rank {root}"
+        step = self.transfers.exchange(what, dict(enumerate(rows)), {root: _movable(tensor)})
+        return Work([step], rows, opts)
+
+    def gather_single(self, output: Tensor, tensor: Tensor, opts: Any) -> dist.Work:
+        """See ``torch.distributed.gather_single``."""
+        if _root(self, opts) != self.rank():
+            return self.gather([], [tensor], opts)
+        _check_fit("gather", [output], tensor, self.size())
+        whole = output.detach().contiguous()
+        work = self.gather([[*whole.view(self.size(), tensor.numel())]], [tensor], opts)
+        if not output.is_contiguous():
+            work.wait()
+            write_tensor(output, whole.view(-1))
+        return work
 
     def scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any) -> dist.Work:
-        """See ``torch.distributed.scatter``."""
-        output, root = _only("scatter", outputs), _root(self, opts)
-        rank, size = self.rank(), self.size()
-        sent = _placeholder(output, (size * output.numel(),))
-        if root == rank:
-            _check_count("scatter", inputs[0], size)
-            _check_fit("scatter", inputs[0], output)
-            sent = _concatenate([_movable(piece) for piece in inputs[0]])
-
-        def write(row: Tensor) -> None:
-            write_tensor(output, arithmetic.split_parts(row, size)[rank])
-
-        return Work([_broadcast(self, root, sent, write)], [output])
-
-    # Direct transfers
+        """See ``torch.distributed.scatter``. It raises HaltError if the part does not arrive."""
+        output, root = _dense(_only("scatter", outputs)), _root(self, opts)
+        pieces = inputs[0] if root == self.rank() else []
+        if root == self.rank():
+            _check_count("scatter", pieces, self.size())
+            _check_fit("scatter", pieces, output)
+        self.guards.check_caller(output)
+        what, sent = f"scatter of {_describe(output)} from rank {root}", map(_movable, pieces)
+        step = self.transfers.exchange(what, {root: output}, dict(enumerate(sent)), needs_all=True)
+        return Work([step], [output], opts)
 
     def alltoall(self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None) -> dist.Work:
         """See ``torch.distributed.all_to_all``."""
-        return Work([_all_to_all(self, outputs, inputs)], outputs)
+        return Work([_all_to_all(self, outputs, inputs)], outputs, opts)
 
     def all_to_all_single(
         self,
@@ -173,7 +189,7 @@ class Operations(CollectiveCalls):
         """See ``torch.distributed.all_to_all_single``."""
         outputs = _split_rows(output, output_sizes, self.size())
         inputs = _split_rows(tensor, input_sizes, self.size())
-        return Work([_all_to_all(self, outputs, inputs)], [output])
+        return Work([_all_to_all(self, outputs, inputs)], [output], opts)
 
     def send(self, tensors: list[Tensor], rank: int, tag: int = 0) -> dist.Work:
         """See ``torch.distributed.isend``."""
@@ -191,13 +207,15 @@ class Operations(CollectiveCalls):
 
     def barrier(self, opts: Any = None) -> dist.Work:
         """See ``torch.distributed.barrier``."""
-        return Work([Step(self.call(BARRIER, None))])
+        timeout = getattr(opts, "timeout", None)
+        is_set = timeout is not None and timeout > timedelta(0)
+        return Work([Step(self.call(BARRIER, None, timeout=timeout if is_set else None))], (), opts)
 
     def monitored_barrier(
         self, timeout: timedelta | None = None, wait_all_ranks: bool = False
     ) -> None:
-        """Like ``barrier``, but raise HaltError if a rank is excluded, or TimeoutError."""
-        outcome = self.call(BARRIER, None).result(timeout.total_seconds() if timeout else None)
+        """Like ``barrier``, but raise HaltError if a rank is excluded."""
+        outcome = self.call(BARRIER, None, timeout=timeout).result()
         if outcome.excluded:
             what = str(self.result(outcome))
             raise HaltError(what, where="torchbft monitored_barrier", code="collective-failed")
@@ -214,31 +232,32 @@ class Operations(CollectiveCalls):
     merge_remote_group = _unsupported("merge_remote_group")
     new_window = _unsupported("new_window")
     reconfigure = _unsupported("reconfigure")
-    set_timeout = _unsupported("set_timeout")
     split_group = _unsupported("split_group")
 
 
 def _gather(
-    group: CollectiveCalls, tensor: Tensor, write: Callable[[list[Tensor | None]], None]
+    group: Operations, tensor: Tensor, write: Callable[[list[Tensor | None]], None]
 ) -> Step:
     """Start an all-gather. ``write`` gets each rank's flat row, or None if it was excluded."""
+    group.guards.check_caller(tensor)
     sent, names = _movable(tensor), group.members.names
     pending = group.call(group.spec("all_gather", "gather", sent), sent)
     return Step(pending, lambda outcome: write([outcome.rows.get(name) for name in names]))
 
 
-def _gather_rows(group: CollectiveCalls, outputs: Sequence[Tensor], tensor: Tensor) -> Step:
+def _gather_rows(group: Operations, outputs: Sequence[Tensor], tensor: Tensor) -> Step:
     _check_count("all_gather", outputs, group.size())
     _check_fit("all_gather", outputs, tensor)
 
     def write(rows: list[Tensor | None]) -> None:
-        for output, row in zip(outputs, rows, strict=True):
-            write_tensor(output, row)
+        # The own row is the input itself, which may be a part of any output.
+        for rank in sorted(range(len(rows)), key=lambda rank: rank != group.rank()):
+            write_tensor(outputs[rank], rows[rank])
 
     return _gather(group, tensor, write)
 
 
-def _gather_into(group: CollectiveCalls, output: Tensor, tensor: Tensor) -> Step:
+def _gather_into(group: Operations, output: Tensor, tensor: Tensor) -> Step:
     _check_fit("all_gather", [output], tensor, group.size())
 
     def write(rows: list[Tensor | None]) -> None:
@@ -265,9 +284,15 @@ def _broadcast(
 
 def _all_to_all(group: Operations, outputs: Sequence[Tensor], inputs: Sequence[Tensor]) -> Step:
     _check_count("all_to_all", outputs, group.size())
+    group.guards.check_caller(outputs[0])
     _check_count("all_to_all", inputs, group.size())
     _check_fit("all_to_all", [outputs[group.rank()]], inputs[group.rank()])
-    return group.transfers.all_to_all(outputs, [_movable(tensor) for tensor in inputs])
+    what, sent = f"all_to_all of {inputs[0].dtype}", dict(enumerate(map(_movable, inputs)))
+    return group.transfers.exchange(what, dict(enumerate(outputs)), sent)
+
+
+def _describe(tensor: Tensor) -> str:
+    return f"{tensor.numel()} {tensor.dtype}"
 
 
 def _dense(tensor: Tensor) -> Tensor:
@@ -285,9 +310,9 @@ def _movable(tensor: Tensor) -> Tensor:
     return flat.clone(memory_format=torch.contiguous_format).view(torch.uint8)
 
 
-def _placeholder(like: Tensor, shape: Sequence[int]) -> Tensor:
+def _placeholder(like: Tensor) -> Tensor:
     """Describe what ``_movable`` returns at the sender, without allocating it."""
-    tensor = torch.empty(tuple(shape), dtype=_dense(like).dtype, device="meta")
+    tensor = torch.empty(like.shape, dtype=_dense(like).dtype, device="meta")
     if like.dtype in arithmetic.DTYPES.values():
         return tensor
     return tensor.new_empty(tensor.nbytes, dtype=torch.uint8)

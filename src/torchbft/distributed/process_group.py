@@ -6,11 +6,8 @@ gradients get a robust aggregate: close to the honest mean, but not exact (``red
 rank that is excluded from a call gets the same result as the others, and counts again in the next
 call unless it was banned.
 
-Each rank generates a session key, and publishes it with its address in the group's store. Any rank
-can write to the store, and so impersonate others, unless ``GroupOptions.publics`` is set.
-
-DDP broadcasts rank 0's parameters once, and its buffers before each step. All ranks receive the
-same values, but a Byzantine rank 0 chooses them. See ``docs/guides/ddp-backend.md``.
+``guards.py`` protects or rejects whatever else would let one rank choose the others' model, and
+``formation.py`` authenticates the ranks. See ``docs/guides/ddp-backend.md``.
 """
 
 from __future__ import annotations
@@ -19,21 +16,20 @@ import asyncio
 import atexit
 import dataclasses
 import math
-import os
 import secrets
-import socket
 import threading
 import time
 import warnings
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future as ThreadFuture
+from concurrent.futures import InvalidStateError
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from msgspec.structs import replace
 from torch import Tensor
 from torch._C._distributed_c10d import Store
 from torch.distributed.constants import default_pg_timeout
@@ -47,14 +43,17 @@ from torchbft.distributed.allreduce.availability import (
     WITHHELD,
 )
 from torchbft.distributed.allreduce.machine import SLOWEST_BYTES_PER_SECOND
-from torchbft.distributed.allreduce.messages import SLICED, CallSpec
+from torchbft.distributed.allreduce.messages import FAREWELL, SLICED, CallSpec
 from torchbft.distributed.allreduce.peer import CollectiveTimeouts
 from torchbft.distributed.allreduce.state import RankGroup
+from torchbft.distributed.callers import caller_stacklevel
 from torchbft.distributed.collective_calls import GroupOptions as GroupOptions
 from torchbft.distributed.collective_calls import Mode, exclusion_note
 from torchbft.distributed.collective_calls import Result as Result
-from torchbft.distributed.host import CallResult, CollectiveHost
-from torchbft.distributed.operations import BARRIER, Operations
+from torchbft.distributed.formation import Formation
+from torchbft.distributed.guards import Guards
+from torchbft.distributed.host import LINGER_SECONDS, CallResult, CollectiveHost, HostedCall
+from torchbft.distributed.operations import Operations
 from torchbft.distributed.reductions import (
     DroppedGradientWarning as DroppedGradientWarning,
 )
@@ -68,36 +67,17 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import HaltError, MisuseError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
-from torchbft.primitives.keys import SigningKey, verify
-from torchbft.primitives.wire import Bytes32, Bytes64, Wire, decode, encode
-from torchbft.tensors.workspace import pooled_cat
+from torchbft.primitives.keys import SigningKey
 
 NAME = "torchbft"
-TIMEOUT_SECONDS = 30.0
-"""Default timeout of each phase of a call. Large tensors get one more second per 10 MB."""
+PHASE_SECONDS = 30.0
+"""With torch's default timeout, the limit of each phase after all ranks have made a call. No script
+computes then, and a rank that withholds its tensor should not cost half an hour."""
 
 TOO_SLOW = "if all ranks are honest, one was too slow: increase init_process_group's timeout"
 
 LAST_CALL_SECONDS = 5.0
 """How long a departing rank waits in its final barrier, in case others still need it."""
-
-CALLS_AT_ONCE = 32
-"""Calls in flight, counted from the oldest unfinished one. Later calls wait.
-
-The ledger accepts items for twice as many calls ahead, and forgets a call after four times as many.
-"""
-
-ANNOUNCEMENT_BYTES = 1024
-
-
-class Announcement(Wire, frozen=True):
-    """A rank's entry in the store: its address and its public session key."""
-
-    host: str
-    port: int
-    public: Bytes32
-    signature: Bytes64 = bytes(64)
-    """By the rank's identity key, if ``GroupOptions.publics`` is set."""
 
 
 class _LoopThread:
@@ -127,6 +107,7 @@ class ProcessGroupBFT(Operations):
     Attributes:
         options: The backend's options.
         outliers: The ranks that were outvoted in ``vote_among_ranks``; equal at all honest ranks.
+        guards: Protects or rejects what torch's own code would take on trust.
         reductions: Starts reductions in the mode that their purpose calls for.
         transfers: Starts point-to-point transfers.
         broadcasts: Best-effort messages to all ranks, without consensus.
@@ -140,19 +121,22 @@ class ProcessGroupBFT(Operations):
     ) -> None:
         super().__init__(rank, size)
         self.options, self._rank, self._size, self._calls = options, rank, size, 0
-        self._timeout = pace.timeout
+        self.pace, self._store = pace, store
         self._lock = threading.Lock()
         self._thread = _LoopThread()
         self._names = [PeerId(f"rank-{number:03d}") for number in range(size)]
-        self._in_flight: set[int] = set()
-        self._call_finished = asyncio.Condition()
         self._warned: set[str] = set()
         self.outliers: set[PeerId] = set()
-        self._node = self._thread.run(self._join(store, pace)).result()
+        try:
+            self._node = self._thread.run(self._join(store, pace)).result()
+        except BaseException:
+            self._thread.loop.call_soon_threadsafe(self._thread.loop.stop)
+            raise
         self._open, self._group_name, self._group_desc = True, "", ""
-        self.reductions = Reductions(self, FaultModel(size).f)
-        self.transfers = Transfers(self, self._node.mailbox, self._thread.loop, pace.timeout)
-        self.broadcasts, self.pace = self._node.broadcasts, pace
+        self.guards = Guards(self)
+        self.reductions = Reductions(self, self.guards)
+        self.transfers = Transfers(self, self._node.mailbox, self._thread.loop)
+        self.broadcasts = self._node.broadcasts
         objects.install(_trusted_globals)
         atexit.register(self.shutdown)
 
@@ -161,25 +145,23 @@ class ProcessGroupBFT(Operations):
         key, me = SigningKey.generate(), self._names[self._rank]
         own = Contact("", 0, key.public)
         endpoint = Endpoint(me, key, {me: own}, run_id=bytes(32), meter=Meter())
-        host = self.options.host or _own_address()
-        port = await endpoint.listen(host)
-        entry = _sign_announcement(Announcement(host, port, key.public), self._rank, self.options)
-        contacts = await asyncio.to_thread(self._rendezvous, store, entry)
+        formation = Formation(store, self._rank, self._size, self.options)
+        port = await endpoint.listen(formation.listen_host)
+        try:
+            # This blocks the loop, so that early connections wait for the roster and the services.
+            found = formation.exchange(port, key.public, pace.arrival or pace.timeout)
+        except BaseException:
+            await endpoint.close()
+            raise
+        contacts = dict(zip(self._names, found, strict=True))
         publics = {name: contact.public for name, contact in contacts.items()}
-        group = RankGroup(sha256("backend/group/2", *publics.values()), publics)
+        group = RankGroup(sha256("backend/group/3", *publics.values()), publics)
         endpoint.run_id = group.id
         endpoint.update_roster(contacts)
         secret, encrypt = secrets.token_bytes(32), self.options.encrypt
-        return CollectiveHost(group, me, key, secret, endpoint, pace=pace, encrypt=encrypt)
-
-    def _rendezvous(self, store: Store, entry: Announcement) -> dict[PeerId, Contact]:
-        """Publish this rank's announcement, and wait for those of all ranks."""
-        store.set(f"rank/{self._rank}", encode(entry).hex())
-        entries = [bytes.fromhex(store.get(f"rank/{r}").decode()) for r in range(self._size)]
-        return {
-            self._names[rank]: _verify_announcement(data, rank, self.options)
-            for rank, data in enumerate(entries)
-        }
+        host = CollectiveHost(group, me, key, secret, endpoint, pace=pace, encrypt=encrypt)
+        await host.connect()
+        return host
 
     @property
     def members(self) -> RankGroup:
@@ -199,17 +181,18 @@ class ProcessGroupBFT(Operations):
         *,
         warn: bool = True,
         may_overflow: bool = False,
+        timeout: timedelta | None = None,
     ) -> ThreadFuture[CallResult]:
         """Start the group's next collective call.
 
         Args:
             spec: The operation. All ranks must pass the same one.
-            tensor: This rank's input, if it has one. Do not modify it until the call is done,
-                except in the commitment mode, which copies it.
+            tensor: This rank's input, if it has one. Do not modify it until the call is done.
             into: A contiguous tensor to receive a reduction's result. May be ``tensor``.
             warn: Warn of each excluded rank, once per reason.
             may_overflow: If NaN or Inf exclude too many ranks, return NaN instead of failing, so
                 that ``GradScaler`` skips the step.
+            timeout: How long to wait for the others to make the call, if not the group's timeout.
 
         Returns:
             A future of the outcome. It fails with ``HaltError`` if the call has no result.
@@ -220,46 +203,51 @@ class ProcessGroupBFT(Operations):
         """
         arithmetic.check_spec(spec, self._size)
         vector = None if tensor is None else arithmetic.flatten_to_cpu(tensor)
-        if vector is not None and spec.mode not in SLICED:
-            vector = pooled_cat([vector])
+        output = None if into is None else vector if into is tensor else into.detach().view(-1)
+        seconds = timeout.total_seconds() if timeout else self.pace.arrival
+        future: ThreadFuture[CallResult] = ThreadFuture()
+        resolve = partial(self._resolve, future, spec, warn, may_overflow)
         with self._lock:
             self.check_open()
             self._calls += 1
-            output = None if into is None else arithmetic.flatten_to_cpu(into)
-            start = partial(self._node.call, self._calls, spec, vector, output)
-            return self._thread.run(self._call(self._calls, spec, start, warn, may_overflow))
+            call = HostedCall(self._calls, spec, vector, resolve, output, seconds)
+            self._thread.loop.call_soon_threadsafe(self._node.call, call)
+        return future
 
     def check_open(self) -> None:
         """Raise MisuseError if the group was destroyed."""
         if not self._open:
             raise MisuseError("the process group was destroyed", where=NAME, code="group-destroyed")
 
-    def warn_once(self, warning: Warning, stacklevel: int = 1) -> None:
+    def warn_once(self, warning: Warning) -> None:
         """Issue a warning, unless this group has issued the same text before."""
         if str(warning) not in self._warned:
             self._warned.add(str(warning))
-            warnings.warn(warning, stacklevel=stacklevel + 1)
+            warnings.warn(warning, stacklevel=caller_stacklevel())
 
-    async def _call(
+    def _resolve(
         self,
-        number: int,
+        future: ThreadFuture[CallResult],
         spec: CallSpec,
-        start: Callable[[], asyncio.Future[CallResult]],
         warn: bool,
         may_overflow: bool,
-    ) -> CallResult:
-        """Start a call once it is within ``CALLS_AT_ONCE`` of the oldest, and wait for it."""
-        self._in_flight.add(number)
-        async with self._call_finished:
-            await self._call_finished.wait_for(
-                lambda: number < min(self._in_flight) + CALLS_AT_ONCE
-            )
+        outcome: CallResult | BaseException,
+    ) -> None:
         try:
-            outcome = await self._await_outcome(start())
-        finally:
-            self._in_flight.remove(number)
-            async with self._call_finished:
-                self._call_finished.notify_all()
+            if isinstance(outcome, CallResult) and (outcome.excluded or outcome.failure):
+                outcome = self._judged(spec, outcome, warn, may_overflow)
+        except (HaltError, Warning) as error:  # a filter can turn a warning into an error
+            outcome = error
+        with suppress(InvalidStateError):  # the caller has cancelled it
+            if isinstance(outcome, CallResult):
+                future.set_result(outcome)
+            else:
+                future.set_exception(outcome)
+
+    def _judged(
+        self, spec: CallSpec, outcome: CallResult, warn: bool, may_overflow: bool
+    ) -> CallResult:
+        """Return the outcome of a call without some ranks, or raise HaltError if it has none."""
         if may_overflow and _is_overflow(outcome, FaultModel(self._size).f):
             dtype = arithmetic.DTYPES[spec.dtype]
             nans = torch.full((math.prod(spec.shape),), math.nan, dtype=dtype, device="cpu")
@@ -270,21 +258,6 @@ class ProcessGroupBFT(Operations):
         for rank, reason in self.result(outcome).excluded.items() if warn else ():
             self.warn_once(UserWarning(exclusion_note(rank, reason)))
         return outcome
-
-    async def _await_outcome(self, pending: asyncio.Future[CallResult]) -> CallResult:
-        """Wait for a call. Raises HaltError once more than f ranks are away for a whole timeout.
-
-        Without them there is no quorum, so the protocol itself cannot even declare them absent.
-        """
-        away, f = self._node.disconnected(), FaultModel(self._size).f
-        while not (await asyncio.wait({pending}, timeout=self._timeout))[0]:
-            before, away = away, self._node.disconnected()
-            if len(gone := before & away) > f:
-                ranks = ", ".join(str(self._names.index(name)) for name in sorted(gone))
-                raise HaltError(
-                    f"more than f = {f} ranks are unreachable: {ranks}", code="too-many-faults"
-                )
-        return pending.result()
 
     def spec(self, collective: str, op: str, tensor: Tensor, mode: str = "") -> CallSpec:
         """Describe a collective call on ``tensor``.
@@ -299,11 +272,9 @@ class ProcessGroupBFT(Operations):
         sums = op in ("sum", "mean") and tensor.is_floating_point()
         mode = mode or ((self.options.mode or "strict") if sums else "commitment")
         dtype = arithmetic.dtype_name(tensor.dtype)
-        spec = CallSpec(collective, mode, op, dtype, tuple(tensor.shape))  # type: ignore[arg-type]
-        if mode not in SLICED:
-            return spec
+        rule = self.options.rule if mode in SLICED else ""
         checks = round(1000 * self.options.checks) if mode == "robust" else 0
-        return replace(spec, rule=self.options.rule, checks_per_mille=checks)
+        return CallSpec(collective, mode, op, dtype, tuple(tensor.shape), rule, "", checks)  # type: ignore[arg-type]
 
     def result(self, outcome: CallResult) -> Result:
         """Translate a call's outcome from member names to ranks."""
@@ -335,7 +306,7 @@ class ProcessGroupBFT(Operations):
             return lambda: like
         size = len(like) * like.itemsize
         pending = self._thread.run(self._node.fetch_published(self._names[rank], digest, size))
-        deadline = time.monotonic() + self._timeout / 3 + size / SLOWEST_BYTES_PER_SECOND
+        deadline = time.monotonic() + self.pace.timeout / 3 + size / SLOWEST_BYTES_PER_SECOND
 
         def wait() -> Tensor | None:
             try:
@@ -362,6 +333,14 @@ class ProcessGroupBFT(Operations):
         """Return the name under which torch registered the group."""
         return self._group_name
 
+    def get_group_store(self) -> Store:
+        """Return the store through which the group was formed."""
+        return self._store
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        """Set how long later calls wait for another rank to make them."""
+        self.pace = dataclasses.replace(self.pace, arrival=timeout.total_seconds())
+
     def _set_group_name(self, name: str) -> None:
         self._group_name = name
 
@@ -381,21 +360,34 @@ class ProcessGroupBFT(Operations):
         return [torch.device("cpu")] if self in dist.distributed_c10d._world.pg_map else []
 
     def shutdown(self) -> None:
-        """Leave the group, after a final barrier in case other ranks still need this one."""
+        """Leave the group, after a last call in case other ranks still need this one."""
+        if not self._open:
+            return
+        with suppress(HaltError, TimeoutError, RuntimeError):  # RuntimeError: Python is exiting
+            self.call(FAREWELL, None, warn=False).result(LAST_CALL_SECONDS)
+        self._close(LINGER_SECONDS, "destroyed")
+
+    def abort(self) -> None:
+        """Leave the group at once. Calls that are waiting raise HaltError."""
+        self._close(0.0, "aborted")
+
+    def _close(self, linger: float, how: str) -> None:
         with self._lock:
             if not self._open:
                 return
-        pending = self.call(BARRIER, None)
-        self._open = False
+            self._open = False
         atexit.unregister(self.shutdown)
-        try:
-            pending.result(LAST_CALL_SECONDS)
-        except HaltError, TimeoutError, RuntimeError:  # RuntimeError: Python is exiting
-            pending.cancel()
-        self._thread.run(self._node.close()).result()
+        error = HaltError(f"the process group was {how}", where=NAME, code="group-destroyed")
+        self._thread.run(self._release(linger, error)).result()
         self._thread.loop.call_soon_threadsafe(self._thread.loop.stop)
 
-    abort = shutdown
+    async def _release(self, linger: float, error: HaltError) -> None:
+        self._node.fail_all(error)
+        await self._node.close(linger)
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def _is_overflow(outcome: CallResult, f: int) -> bool:
@@ -416,56 +408,28 @@ def _call_error(spec: CallSpec, reason: str) -> HaltError:
     )
 
 
-def _own_address() -> str:
-    """Return the address of the interface that routes to the store's host."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        probe.connect((os.environ.get("MASTER_ADDR", "localhost"), 9))  # sends nothing
-        return str(probe.getsockname()[0])
-
-
-def _sign_announcement(entry: Announcement, rank: int, options: GroupOptions) -> Announcement:
-    if not options.publics:
-        return entry
-    if options.key is None or options.key.public != options.publics[rank]:
-        raise MisuseError(
-            f"GroupOptions.key does not match publics[{rank}]", code="rank-key-mismatch"
-        )
-    return replace(entry, signature=options.key.sign("backend/announcement", encode(entry)))
-
-
-def _verify_announcement(data: bytes, rank: int, options: GroupOptions) -> Contact:
-    announcement = decode(data, Announcement, limit=ANNOUNCEMENT_BYTES)
-    if options.publics:
-        unsigned = encode(replace(announcement, signature=bytes(64)))
-        public = options.publics[rank]
-        if not verify(public, "backend/announcement", unsigned, announcement.signature):
-            raise HaltError(
-                f"rank {rank}'s store entry has an invalid signature", code="impersonated-rank"
-            )
-    return Contact(announcement.host, announcement.port, announcement.public)
-
-
 def create(opts: Any, options: GroupOptions | None) -> ProcessGroupBFT:
     """Create a group. ``init_process_group`` calls this through ``Backend.register_backend``."""
-    timeout: timedelta = opts.timeout
-    seconds = TIMEOUT_SECONDS if timeout == default_pg_timeout else timeout.total_seconds()
-    pace = CollectiveTimeouts(timeout=seconds)
-    options = options or _inherit_options(opts.global_ranks_in_group)
+    seconds = opts.timeout.total_seconds()
+    phase = PHASE_SECONDS if opts.timeout == default_pg_timeout else seconds
+    pace = CollectiveTimeouts(timeout=phase, arrival=seconds)
+    options = _inherit_options(options, opts.global_ranks_in_group)
     return ProcessGroupBFT(opts.store, opts.group_rank, opts.group_size, pace, options)
 
 
-def _inherit_options(ranks: Sequence[int]) -> GroupOptions:
+def _inherit_options(given: GroupOptions | None, ranks: Sequence[int]) -> GroupOptions:
     """Give a subgroup, such as a device mesh's, the default group's address, keys and trust."""
-    world = dist.group.WORLD
+    world, options = dist.group.WORLD, given or GroupOptions()
     if not isinstance(world, ProcessGroupBFT):
-        return GroupOptions()
+        return options
     parent = world.options
     publics = [parent.publics[rank] for rank in ranks] if parent.publics and ranks else None
-    return GroupOptions(
-        host=parent.host,
-        key=parent.key,
-        publics=publics or parent.publics,
-        trusted_globals=parent.trusted_globals,
+    return dataclasses.replace(
+        options,
+        host=options.host or parent.host,
+        key=options.key or parent.key,
+        publics=options.publics or publics or parent.publics,
+        trusted_globals=parent.trusted_globals if given is None else given.trusted_globals,
     )
 
 

@@ -7,7 +7,6 @@ user code unless ``GroupOptions.mode`` is set.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from concurrent.futures import Future as ThreadFuture
 from typing import Any
 
 import torch
@@ -16,11 +15,13 @@ from torch import Tensor
 
 from torchbft.distributed.allreduce import arithmetic
 from torchbft.distributed.allreduce.messages import SLICED, CallSpec
-from torchbft.distributed.callers import Purpose, caller_stacklevel
+from torchbft.distributed.callers import Purpose
 from torchbft.distributed.collective_calls import CollectiveCalls
+from torchbft.distributed.guards import Guards
 from torchbft.distributed.host import CallResult
 from torchbft.distributed.work import Step, as_output, write_tensor
 from torchbft.primitives.errors import PreconditionError
+from torchbft.primitives.faults import FaultModel
 
 _OPS = {
     dist.ReduceOp.SUM: "sum",
@@ -36,11 +37,6 @@ _EXACT_SUM = (
     "torchbft: this float sum is exact, as on gloo, and therefore unprotected: one Byzantine rank"
     " can choose its result. A metric or a flag needs no change. To average gradients robustly,"
     ' use DistributedDataParallel, torchbft.all_reduce, or pg_options=GroupOptions(mode="strict")'
-)
-_JOIN = (
-    "torchbft: DDP.join() is unprotected: gradients are summed exactly once a rank has run out of"
-    " inputs, and the last rank to finish chooses the final model. Give all ranks the same number"
-    " of batches to keep the protection"
 )
 _RARE_GRADIENT = (
     "torchbft: {} that only a few ranks have. The robust rule treats such a gradient as an outlier"
@@ -72,27 +68,30 @@ def op_name(op: Any) -> str:
 class Reductions:
     """Starts the reductions of one group, each in the mode that its purpose calls for."""
 
-    def __init__(self, group: CollectiveCalls, f: int) -> None:
-        self._group, self._f = group, f
-        self._active_ranks: ThreadFuture[CallResult] | None = None
+    def __init__(self, group: CollectiveCalls, guards: Guards) -> None:
+        self._group, self._guards, self._f = group, guards, FaultModel(group.size()).f
 
     def all_reduce(
         self, tensor: Tensor, op: Any, purpose: Purpose = Purpose.USER, mode: str = ""
     ) -> Step:
         """Reduce a tensor in place. ``mode`` overrides the choice for a float sum or mean."""
-        if purpose is Purpose.USED_PARAMETERS:
-            return self._count_users(tensor)
+        match purpose:
+            case Purpose.USED_PARAMETERS:
+                return self._count_users(tensor)
+            case Purpose.ACTIVE_RANKS:
+                return self._guards.count_active(tensor)
+            case Purpose.TERMINATION:
+                self._guards.end_join()
+            case Purpose.BOOKKEEPING:
+                self._guards.is_uneven()  # this is the first call of an uneven step, at every rank
         dense = tensor.to_dense() if tensor.is_sparse else tensor
         spec = self._spec("all_reduce", op, dense, purpose, mode)
         is_gradient = purpose is Purpose.GRADIENT
+        if is_gradient and spec.mode in SLICED:
+            self._guards.check_tolerance()
         if is_gradient and tensor.is_sparse and self._drops_outliers(spec.mode):
             self._warn_of_rare("a sparse gradient can have rows")
         pending = self._group.call(spec, dense, into=as_output(tensor), may_overflow=is_gradient)
-        if purpose is Purpose.ACTIVE_RANKS:
-            self._active_ranks = pending
-            self._group.warn_once(UnprotectedSumWarning(_JOIN))
-        elif purpose is Purpose.TERMINATION:
-            self._active_ranks = None  # in this mode, no step is taken with uneven inputs
         return Step(pending, lambda outcome: write_tensor(tensor, outcome.result))
 
     def reduce(self, tensor: Tensor, op: Any, is_root: bool) -> Step:
@@ -106,7 +105,7 @@ class Reductions:
         rank = self._group.rank()
         collective = "reduce_scatter" if len(set(sizes)) == 1 else "all_reduce"
         spec = self._spec(collective, op, whole)
-        is_own_slice = collective == "reduce_scatter" and spec.mode in SLICED
+        is_own_slice = collective == "reduce_scatter"
 
         def write(outcome: CallResult) -> None:
             found = outcome.result
@@ -124,6 +123,8 @@ class Reductions:
         mode: str = "",
     ) -> CallSpec:
         name = op_name(op)
+        if purpose is Purpose.USER:
+            self._guards.check_caller(tensor)
         if name not in ("sum", "mean") or not tensor.is_floating_point():
             mode = "commitment"
         return self._group.spec(collective, name, tensor, mode or self._float_mode(purpose))
@@ -134,16 +135,12 @@ class Reductions:
         if purpose is not Purpose.USER:
             return "commitment"
         if self._group.options.mode is None:
-            self._group.warn_once(UnprotectedSumWarning(_EXACT_SUM), caller_stacklevel())
+            self._group.warn_once(UnprotectedSumWarning(_EXACT_SUM))
         return self._group.options.mode or "unfiltered"
 
     def _gradient_mode(self) -> str:
         """Joined ranks contribute zeros, which would outvote those that still have inputs."""
-        if self._active_ranks is not None and self._active_ranks.exception() is None:
-            count = self._active_ranks.result().result
-            if count is not None and 0 < float(count) < self._group.size() - 0.5:
-                return "commitment"
-        return self._group.options.mode or "strict"
+        return "commitment" if self._guards.is_uneven() else self._group.options.mode or "strict"
 
     def _count_users(self, used: Tensor) -> Step:
         """Count the ranks that used each parameter.
@@ -159,7 +156,7 @@ class Reductions:
                 self._warn_of_rare("find_unused_parameters found a gradient")
             write_tensor(used, counts)
 
-        flat = arithmetic.flatten_to_cpu(used)
+        flat = arithmetic.flatten_to_cpu(used).clone()
         return Step(self._group.call(self._group.spec("all_gather", "gather", flat), flat), write)
 
     def _drops_outliers(self, mode: str) -> bool:

@@ -1,27 +1,36 @@
-"""``send``, ``recv`` and ``all_to_all``, whose tensors go from one rank to exactly one other."""
+"""The operations whose tensors go from one rank to exactly one other, without consensus."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Coroutine, Mapping
 from concurrent.futures import Future as ThreadFuture
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
+from msgspec.structs import replace
 from torch import Tensor
 
 from torchbft.distributed.allreduce import arithmetic
-from torchbft.distributed.allreduce.machine import SLOWEST_BYTES_PER_SECOND
-from torchbft.distributed.allreduce.messages import CallSpec
+from torchbft.distributed.allreduce.machine import transfer_seconds
+from torchbft.distributed.allreduce.messages import BARRIER
 from torchbft.distributed.collective_calls import CollectiveCalls
 from torchbft.distributed.host import CallResult
-from torchbft.distributed.mailbox import Mailbox, MailOffer, make_offer
+from torchbft.distributed.mailbox import Mailbox
 from torchbft.distributed.work import Step, Work, write_tensor
+from torchbft.primitives.digests import Buffer
 from torchbft.primitives.errors import HaltError, PreconditionError
-from torchbft.tensors.workspace import pooled_cat
 
 _TOO_SLOW = "make the matching call on the other rank, or increase init_process_group's timeout"
+
+
+class _Exchange(NamedTuple):
+    """The name of an exchange, the tag of its messages, and their timeout."""
+
+    what: str
+    tag: int
+    seconds: float
 
 
 class _TransferWork(Work):
@@ -55,7 +64,6 @@ class Transfers:
         group: The rank's group.
         mailbox: Its mailbox.
         loop: The event loop on which the mailbox runs.
-        timeout: How many seconds to wait for another rank, in addition to the transfer time.
     """
 
     def __init__(
@@ -63,71 +71,105 @@ class Transfers:
         group: CollectiveCalls,
         mailbox: Mailbox,
         loop: asyncio.AbstractEventLoop,
-        timeout: float,
     ) -> None:
-        self._group, self._mailbox, self._loop, self._timeout = group, mailbox, loop, timeout
+        self._group, self._mailbox, self._loop = group, mailbox, loop
         self._names, self._exchanges = group.members.names, 0
 
     def send(self, tensor: Tensor, rank: int, tag: int) -> Work:
         """Send a tensor. The work completes once ``rank`` has received it."""
         self._check("send", rank, tag)
-        sending = self._mailbox.send(self._names[rank], *_message(tag, tensor))
-        step = Step(asyncio.run_coroutine_threadsafe(sending, self._loop))
-        return _TransferWork(step, tensor, f"send to rank {rank}", self._seconds([tensor]))
+        sending = self._mailbox.send(self._names[rank], tag, _as_bytes(tensor))
+        step = Step(self._start(sending))
+        return _TransferWork(step, tensor, f"send to rank {rank}", self._seconds(tensor))
 
     def receive(self, tensor: Tensor, rank: int | None, tag: int) -> Work:
         """Receive into a tensor from ``rank``, or from any rank."""
         self._check("recv", rank, tag)
         receiving = self._receive(rank, tag, tensor.nbytes)
-        pending = asyncio.run_coroutine_threadsafe(receiving, self._loop)
+        pending = self._start(receiving)
         step = Step(pending, lambda found: write_tensor(tensor, found[1]))
         what = "recv from any rank" if rank is None else f"recv from rank {rank}"
-        return _TransferWork(step, tensor, what, self._seconds([tensor]))
+        return _TransferWork(step, tensor, what, self._seconds(tensor))
 
-    def all_to_all(self, outputs: Sequence[Tensor], inputs: Sequence[Tensor]) -> Step:
-        """Send ``inputs[r]`` to each rank r, and receive ``outputs[r]``, or zeros if it fails.
+    def exchange(
+        self,
+        what: str,
+        outputs: Mapping[int, Tensor],
+        inputs: Mapping[int, Tensor],
+        *,
+        needs_all: bool = False,
+    ) -> Step:
+        """Send ``inputs[r]`` to rank r, and receive ``outputs[r]`` from it.
 
         A barrier first settles which ranks take part, so a crashed rank costs only one timeout.
+
+        Args:
+            what: The operation. A rank that names another is excluded.
+            outputs: Each is filled with zeros if its part does not arrive.
+            inputs: They must not change until the step is done.
+            needs_all: Raise HaltError instead of filling an output with zeros.
         """
         self._exchanges += 1
-        messages = [_message(-self._exchanges, tensor) for tensor in inputs]
-        dtype = str(inputs[0].dtype).removeprefix("torch.")
-        barrier = CallSpec("barrier", "commitment", "gather", "uint8", (), f"all_to_all of {dtype}")
-        exchange = self._exchange(
-            self._group.call(barrier, None),
-            messages,
-            [output.nbytes for output in outputs],
-            self._seconds([*inputs, *outputs]),
+        me, size = self._group.rank(), sum(x.nbytes for x in (*inputs.values(), *outputs.values()))
+        own = arithmetic.flatten_to_cpu(inputs[me]).clone() if me in inputs else None
+        pending = self._exchange(
+            _Exchange(what, -self._exchanges, self._group.pace.timeout + transfer_seconds(size)),
+            self._group.call(replace(BARRIER, rule=what), None),
+            {rank: _as_bytes(tensor) for rank, tensor in inputs.items() if rank != me},
+            {rank: output.nbytes for rank, output in outputs.items() if rank != me},
         )
 
         def write(received: dict[int, Tensor]) -> None:
-            for rank, output in enumerate(outputs):
-                write_tensor(output, received.get(rank))
+            for rank, output in outputs.items():
+                part = own if rank == me else received.get(rank)
+                if part is None and needs_all:
+                    problem = f"rank {rank}'s part did not arrive"
+                    raise HaltError(problem, where=f"torchbft {what}", code="collective-failed")
+                write_tensor(output, part)
 
-        return Step(asyncio.run_coroutine_threadsafe(exchange, self._loop), write)
+        return Step(self._start(pending), write)
+
+    def _start[T](self, transfer: Coroutine[Any, Any, T]) -> ThreadFuture[T]:
+        async def run() -> T:
+            try:
+                return await transfer
+            except asyncio.CancelledError:
+                self._group.check_open()  # tell the caller if that is why
+                raise
+
+        return asyncio.run_coroutine_threadsafe(run(), self._loop)
 
     async def _exchange(
         self,
+        exchange: _Exchange,
         barrier: ThreadFuture[CallResult],
-        messages: Sequence[tuple[MailOffer, memoryview]],
-        lengths: Sequence[int],
-        seconds: float,
+        messages: Mapping[int, memoryview],
+        lengths: Mapping[int, int],
     ) -> dict[int, Tensor]:
+        (what, tag, seconds), me = exchange, self._group.rank()
         present = self._group.result(await asyncio.wrap_future(barrier))
-        me, tag = self._group.rank(), messages[0][0].tag
-        if me in present.excluded:
-            what = f"this rank was excluded ({present.excluded[me]})"
-            raise HaltError(what, where="torchbft all_to_all", code="collective-failed")
-        others = [rank for rank in present.ranks if rank != me]
-        receives = {r: asyncio.create_task(self._receive(r, tag, lengths[r])) for r in others}
-        sends = [self._mailbox.send(self._names[rank], *messages[rank]) for rank in others]
+        if me in present.excluded and lengths:
+            problem = f"this rank was excluded ({present.excluded[me]})"
+            raise HaltError(problem, where=f"torchbft {what}", code="collective-failed")
+        others = present.ranks if me in present.ranks else ()
+        receives = {
+            rank: asyncio.create_task(self._receive(rank, tag, lengths[rank]))
+            for rank in others
+            if rank in lengths
+        }
+        sends = [
+            self._mailbox.send(self._names[r], tag, messages[r]) for r in others if r in messages
+        ]
         tasks: list[asyncio.Task[Any]] = [*receives.values(), *map(asyncio.create_task, sends)]
-        for late in (await asyncio.wait(tasks, timeout=seconds))[1] if tasks else ():
-            late.cancel()
-        received = {me: _as_tensor(messages[me][1])}
+        done, late = await asyncio.wait(tasks, timeout=seconds) if tasks else ((), ())
+        for task in late:
+            task.cancel()
+        for task in done:
+            task.exception()  # a receiver that is away is no error here, nor one to log
+        received = {}
         for rank, task in receives.items():
             if problem := task.exception() if task.done() else "it did not arrive in time":
-                note = f"rank {rank}'s part of all_to_all is replaced by zeros: {problem}"
+                note = f"rank {rank}'s part of {what} is missing: {problem}"
                 self._group.warn_once(UserWarning(note))
             else:
                 received[rank] = task.result()[1]
@@ -138,8 +180,9 @@ class Transfers:
         sender, data = await self._mailbox.receive(peer, tag, length)
         return self._names.index(sender), _as_tensor(data)
 
-    def _seconds(self, tensors: Sequence[Tensor]) -> float:
-        return self._timeout + sum(tensor.nbytes for tensor in tensors) // SLOWEST_BYTES_PER_SECOND
+    def _seconds(self, tensor: Tensor) -> float:
+        pace = self._group.pace
+        return (pace.arrival or pace.timeout) + transfer_seconds(tensor.nbytes)
 
     def _check(self, operation: str, rank: int | None, tag: int) -> None:
         self._group.check_open()
@@ -148,10 +191,9 @@ class Transfers:
             raise PreconditionError(what, where=f"torchbft {operation}", code="invalid-argument")
 
 
-def _message(tag: int, tensor: Tensor) -> tuple[MailOffer, memoryview]:
-    data = arithmetic.as_bytes(pooled_cat([arithmetic.flatten_to_cpu(tensor)]))
-    return make_offer(tag, data), data
+def _as_bytes(tensor: Tensor) -> memoryview:
+    return arithmetic.as_bytes(arithmetic.flatten_to_cpu(tensor))
 
 
-def _as_tensor(data: memoryview) -> Tensor:
+def _as_tensor(data: Buffer) -> Tensor:
     return torch.frombuffer(data, dtype=torch.uint8) if len(data) else torch.empty(0)

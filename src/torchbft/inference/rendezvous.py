@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import atexit
 import dataclasses
 import logging
 import secrets
@@ -23,7 +22,7 @@ from torch import Tensor
 from torchbft.distributed.allreduce.messages import CallSpec
 from torchbft.distributed.allreduce.peer import CollectiveTimeouts
 from torchbft.distributed.allreduce.state import RankGroup
-from torchbft.distributed.host import CallResult, CollectiveHost
+from torchbft.distributed.host import LINGER_SECONDS, CallResult, CollectiveHost
 from torchbft.distributed.process_group import GroupOptions, ProcessGroupBFT
 from torchbft.inference.sessions import (
     Admissions,
@@ -190,10 +189,10 @@ class SessionGroup(ProcessGroupBFT):
         group = RankGroup(
             self.session.id, {name: contact.public for name, contact in contacts.items()}
         )
-        self._endpoint = Endpoint(me, self._key, contacts, run_id=group.id, meter=Meter())
-        await self._endpoint.listen(bind_host(contacts[me].host), contacts[me].port)
+        endpoint = Endpoint(me, self._key, contacts, run_id=group.id, meter=Meter())
+        await endpoint.listen(bind_host(contacts[me].host), contacts[me].port)
         secret = secrets.token_bytes(32)
-        return CollectiveHost(group, me, self._key, secret, self._endpoint, pace=pace)
+        return CollectiveHost(group, me, self._key, secret, endpoint, pace=pace)
 
     def call(
         self, spec: CallSpec, tensor: Tensor | None, *args: Any, **kwargs: Any
@@ -218,19 +217,7 @@ class SessionGroup(ProcessGroupBFT):
 
     def shutdown(self) -> None:
         """Leave at once, and release the port for the next session."""
-        if self._open:
-            self._open = False
-            atexit.unregister(self.shutdown)
-            self._thread.run(self._close()).result()
-            self._thread.loop.call_soon_threadsafe(self._thread.loop.stop)
-
-    async def _close(self) -> None:
-        await self._endpoint.close()
-        await self._node.close()
-        tasks = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        self._close(LINGER_SECONDS, "destroyed")
 
 
 class _Rendezvous:

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESOCB3
 
 from torchbft.net.framing import recv_exactly
 from torchbft.net.messages import chunk_count
@@ -46,6 +46,9 @@ _TLS_HEADER_BYTES = 5
 """A TLS record header: type (1), version (2) and length (2)."""
 
 
+Cipher = AESGCM | AESOCB3
+
+
 class TamperedError(Exception):
     """A record failed to decrypt. Anyone on the path can cause this, so the peer is not blamed."""
 
@@ -59,7 +62,7 @@ def encrypted_size(size: int) -> int:
 class RecordCipher:
     """A key and the sequence number of the first record in a reserved range. Thread-safe."""
 
-    cipher: AESGCM
+    cipher: Cipher
     sequence: int
 
     def encrypt(self, index: int, chunk: Buffer) -> bytes:
@@ -101,17 +104,44 @@ class TrafficKey:
         b'update'
     """
 
-    def __init__(self, key: bytes) -> None:
-        self._key, self._cipher, self._used = key, AESGCM(key), 0
+    def __init__(self, key: bytes, create: Callable[[bytes], Cipher] = AESGCM) -> None:
+        self._key, self._create, self._cipher, self._used = key, create, create(key), 0
+
+    def with_cipher(self, create: Callable[[bytes], Cipher]) -> TrafficKey:
+        """Return an independent key for another cipher."""
+        return TrafficKey(blake3_digest("payload/other-cipher", self._key), create)
 
     def reserve(self, size: int) -> RecordCipher:
         """Reserve nonces for ``size`` plaintext bytes. Both ends must call it in wire order."""
+        first = self._advance(chunk_count(size))
+        return RecordCipher(self._cipher, first)
+
+    def _advance(self, records: int) -> int:
         if self._used >= CHUNKS_PER_KEY:
             self._key, self._used = blake3_digest("payload/next-key", self._key), 0
-            self._cipher = AESGCM(self._key)
-        cipher = RecordCipher(self._cipher, self._used)
-        self._used += chunk_count(size)
-        return cipher
+            self._cipher = self._create(self._key)
+        self._used += records
+        return self._used - records
+
+    def encrypt_record(self, data: Buffer) -> bytes:
+        """Encrypt ``data`` as the next record, whatever its size."""
+        nonce = self._advance(1).to_bytes(NONCE_BYTES)
+        return self._cipher.encrypt(nonce, data, None)
+
+    def encrypt_record_into(self, data: Buffer, into: memoryview) -> None:
+        """Like ``encrypt_record``, but write to ``into``, which also takes the tag."""
+        nonce = self._advance(1).to_bytes(NONCE_BYTES)
+        self._cipher.encrypt_into(nonce, data, None, into)
+
+    def decrypt_record(self, record: memoryview, into: Buffer | None = None) -> Buffer:
+        """Decrypt the next record into ``into``, or a new writable buffer. Raises TamperedError."""
+        nonce = self._advance(1).to_bytes(NONCE_BYTES)
+        into = bytearray(len(record) - TAG_BYTES) if into is None else into
+        try:
+            self._cipher.decrypt_into(nonce, record, None, into)
+        except InvalidTag:
+            raise TamperedError from None
+        return into
 
     def encrypt(self, data: Buffer) -> list[bytes]:
         """Encrypt ``data`` as one record per chunk."""

@@ -4,6 +4,7 @@ The dialer sends a preamble (``preamble.py``) that selects a service:
 
 - ``CONTROL``: mutual TLS for the whole connection.
 - ``PAYLOADS``: mutual TLS to exchange keys, then AES-GCM records (``aead.py``).
+- ``MESH``: the same exchange, then the records of ``mesh.py``.
 - ``PAYLOADS_CLEAR``: a signed challenge, then plaintext (``challenge.py``).
 - A signed clock reading (``clock_skew.py``).
 - A call-back from, or a tunnel to, a member that only dials out (``tunnel.py``).
@@ -57,8 +58,11 @@ logger = logging.getLogger(__name__)
 CONTROL = "torchbft-control/1"
 PAYLOADS = "torchbft-payloads/2"
 PAYLOADS_CLEAR = "torchbft-payloads-clear/1"
-_SERVICE_NUMBERS = {CONTROL: 1, PAYLOADS: 2, PAYLOADS_CLEAR: 3}
+MESH = "torchbft-mesh/1"
+_SERVICE_NUMBERS = {CONTROL: 1, PAYLOADS: 2, PAYLOADS_CLEAR: 3, MESH: 9}
 """As sent in the preamble. ``clock_skew.SERVICE`` is 4."""
+_KEYED_SERVICES = {_SERVICE_NUMBERS[service]: service for service in (PAYLOADS, MESH)}
+"""Those that use TLS only to exchange keys."""
 
 LEDGER_SERVICE = 8
 """Carries a connection between two members' CometBFT, after the challenge."""
@@ -77,7 +81,7 @@ ACCEPT_RETRY_SECONDS = 1.0
 
 ProtocolFactory = Callable[..., "asyncio.BaseProtocol | None"]
 """Creates the protocol of an authenticated connection, or returns None to reject it. Called with
-the peer and, for ``PAYLOADS``, the ``SessionKeys``."""
+the peer and, for ``PAYLOADS`` and ``MESH``, the ``SessionKeys``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -282,6 +286,9 @@ class Endpoint:
                 loop.call_later(ACCEPT_RETRY_SECONDS, self._start_accepting, listener)
                 return
             sock.setblocking(False)
+            with suppress(OSError):  # the connection may already be gone
+                # Otherwise the second of two short writes waits 40 ms for a delayed ACK.
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             set_congestion_control(
                 sock, self._congestion or BBR
             )  # a route can override the listener
@@ -303,8 +310,8 @@ class Endpoint:
                     self._limiters.of(host).claim(public, host)
                 if service == _SERVICE_NUMBERS[PAYLOADS_CLEAR]:
                     await self._admit_plaintext(sock, host)
-                elif service == _SERVICE_NUMBERS[PAYLOADS]:
-                    await self._admit_encrypted(sock, host)
+                elif service in _KEYED_SERVICES:
+                    await self._admit_encrypted(sock, host, _KEYED_SERVICES[service])
                 elif service in (ANSWER, TUNNEL, stripes.STRIPE, LEDGER_SERVICE):
                     keys = (self._key, self.run_id, self._publics)
                     peer = await challenge.check_as_listener(sock, self.me, *keys)
@@ -348,15 +355,15 @@ class Endpoint:
         except DecodeError as error:
             _log_rejection(host, error)
             return None
-        factory = self._services.get(tls.selected_alpn_protocol() or "")
-        return None if factory is None else factory(peer)
+        factory = self._services.get(service := tls.selected_alpn_protocol() or "")
+        return None if factory is None or service == MESH else factory(peer)  # that needs keys
 
-    async def _admit_encrypted(self, sock: socket.socket, host: str) -> None:
+    async def _admit_encrypted(self, sock: socket.socket, host: str, service: str) -> None:
         exchange = KeyExchange(sock, self._tls_context(), server_side=True)
         await exchange.authenticate()
         peer = self._identify(exchange.tls, host)
-        factory = self._services.get(PAYLOADS)
-        if factory is None or exchange.tls.selected_alpn_protocol() != PAYLOADS:
+        factory = self._services.get(service)
+        if factory is None or exchange.tls.selected_alpn_protocol() != service:
             raise DecodeError("encrypted payloads are not served here", code="service-unavailable")
         await _attach(sock, factory(peer, await exchange.exchange_keys()))
 
@@ -475,7 +482,7 @@ class Endpoint:
         if service == PAYLOADS_CLEAR:
             await challenge.prove_as_dialer(sock, self.me, self._key, self.run_id, peer, public)
             protocol = await _attach(sock, factory(peer))
-        elif service == PAYLOADS:
+        elif service in _KEYED_SERVICES.values():
             exchange = KeyExchange(sock, self._tls_context(service), server_side=False)
             await exchange.authenticate()
             if is_expected(exchange.tls):

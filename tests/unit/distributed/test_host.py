@@ -17,8 +17,9 @@ from torchbft.distributed.allreduce.machine import AllReduceMachine
 from torchbft.distributed.allreduce.messages import CallSpec
 from torchbft.distributed.allreduce.peer import CollectiveTimeouts
 from torchbft.distributed.allreduce.state import RankGroup
-from torchbft.distributed.host import CallResult, CollectiveHost
-from torchbft.net import tensor_plane
+from torchbft.distributed.allreduce.unanimous.route import LABEL, Hop
+from torchbft.distributed.host import CallResult, CollectiveHost, HostedCall
+from torchbft.net import mesh, tensor_plane
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.metering import Meter
 from torchbft.primitives.digests import sha256
@@ -64,7 +65,19 @@ async def start_hosts(
         hosts[name] = CollectiveHost(
             group, name, KEYS[name], secret, endpoint, pace=PACE, reduce=reduce, **options
         )
+    await asyncio.gather(*(host.connect() for host in hosts.values()))
     return hosts
+
+
+def call_of(host: CollectiveHost, number: int, spec: CallSpec, vector: Tensor | None) -> Any:
+    future = asyncio.get_running_loop().create_future()
+    host.call(HostedCall(number, spec, vector, future.set_result))
+    return future
+
+
+@pytest.fixture
+def only_the_ledger(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state.GroupState, "may_be_unanimous", lambda state, number: False)
 
 
 async def close_hosts(hosts: dict[PeerId, CollectiveHost]) -> None:
@@ -84,7 +97,10 @@ def run_calls(
             hosts = await start_hosts(stack, reducers, **options)
             outcomes = []
             for number, one in enumerate(specs, 1):
-                calls = [host.call(number, one, given[name]) for name, host in hosts.items()]
+                calls = [
+                    call_of(host, number, one, given[name] if one.shape else None)
+                    for name, host in hosts.items()
+                ]
                 outcomes.append(dict(zip(hosts, await asyncio.gather(*calls), strict=True)))
             await close_hosts(hosts)
             return outcomes
@@ -93,6 +109,7 @@ def run_calls(
 
 
 @pytest.mark.parametrize("encrypt", [True, False])
+@pytest.mark.usefixtures("only_the_ledger")
 def test_every_member_gets_the_sum(encrypt: bool) -> None:
     given, (outcomes,) = run_calls([spec("commitment")], encrypt=encrypt)
     a, b, c, d = given.values()
@@ -132,6 +149,7 @@ def test_a_byzantine_reducer_is_detected_and_excluded() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("only_the_ledger")
 def test_a_member_that_trickles_its_part_fails_no_call(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -140,11 +158,11 @@ def test_a_member_that_trickles_its_part_fails_no_call(
     async def run() -> None:
         async with AsyncExitStack() as stack:
             hosts = await start_hosts(stack)
-            trickle(hosts[NAMES[0]]._parts, NAMES[3])
+            trickle(hosts[NAMES[0]]._plane, NAMES[3])
             given = [torch.full((D,), float(place)) for place in range(len(NAMES))]
             for call in (1, 2):
                 made = zip(hosts.values(), given, strict=True)
-                calls = [host.call(call, spec("commitment"), own_D) for host, own_D in made]
+                calls = [call_of(host, call, spec("commitment"), own_D) for host, own_D in made]
                 for outcome in await asyncio.gather(*calls):
                     assert outcome.result is not None, outcome.failure
                     assert torch.equal(outcome.result, sum(given, torch.zeros(D)))
@@ -162,13 +180,14 @@ class NeverDone(AllReduceMachine):
 
 @pytest.mark.parametrize("at_once", [1, pytest.param(3, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("bound", ["bytes", "calls"])
+@pytest.mark.usefixtures("only_the_ledger")
 def test_a_member_that_never_releases_parts_cannot_exhaust_memory(
     at_once: int, bound: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A member that lags by the number of concurrent calls must still get its parts."""
     last = 4 * at_once
     if bound == "bytes":
-        monkeypatch.setattr("torchbft.distributed.host.KEPT_BYTES", 0)
+        monkeypatch.setattr("torchbft.distributed.ledger_parts.KEPT_BYTES", 0)
     else:
         monkeypatch.setattr(state, "CALLS_KEPT", 2 * at_once - 1)
 
@@ -179,16 +198,94 @@ def test_a_member_that_never_releases_parts_cannot_exhaust_memory(
             for first in range(1, last + 1, at_once):
                 calls = range(first, first + at_once)
                 made = [
-                    host.call(call, spec("commitment"), torch.ones(D))
+                    call_of(host, call, spec("commitment"), torch.ones(D))
                     for host in hosts.values()
                     for call in calls
                 ]
                 await asyncio.gather(*made)
             for host in hosts.values():
-                held = {call for call, _ in host._parts._held}
+                held = {call for call, _ in host._plane._held}
                 assert {*range(last - at_once, last + 1)} <= held
                 assert held <= {*range(last - 2 * at_once + 1, last + 1)}
-                assert {*host._futures} == held
+                assert {*host._parts._specs} == held
             await close_hosts(hosts)
 
     asyncio.run(run())
+
+
+LONG = 3 * mesh.RECORD_BYTES + 4
+"""Elements of a tensor whose slices take several records."""
+
+
+def sum_on_sockets(mode: str, disturb: Any, calls: int = 1) -> dict[PeerId, CollectiveHost]:
+    """Check that all members get the sum in each call, and return their closed hosts."""
+    given = [torch.arange(LONG) % 1000 + float(place) for place in range(len(NAMES))]
+    one = CallSpec("all_reduce", mode, "sum", "float32", (LONG,))  # type: ignore[arg-type]
+
+    async def run() -> dict[PeerId, CollectiveHost]:
+        async with AsyncExitStack() as stack:
+            hosts = await start_hosts(stack)
+            disturb(hosts)
+            pairs = [*zip(hosts.values(), given, strict=True)]
+            made = [call_of(h, n + 1, one, x) for n in range(calls) for h, x in pairs]
+            for outcome in await asyncio.gather(*made):
+                assert torch.equal(outcome.result, sum(given))
+            await asyncio.gather(*(host.close(0) for host in hosts.values()))
+            return hosts
+
+    return asyncio.run(run())
+
+
+@pytest.mark.parametrize("mode", ["unfiltered", "commitment"])
+def test_concurrent_long_calls_leave_the_ledger_empty(mode: str) -> None:
+    hosts = sum_on_sockets(mode, lambda hosts: None, calls=2)
+    assert not any(host._machine.state.calls for host in hosts.values())
+
+
+@pytest.mark.parametrize("fault", ["lost", "modified"])
+def test_a_link_that_fails_within_a_message_costs_no_contribution(fault: str) -> None:
+    def disturb(hosts: dict[PeerId, CollectiveHost]) -> None:
+        link = hosts[NAMES[0]]._mesh._links[NAMES[2]]
+        write = link.write
+
+        def fail(data: Any) -> None:
+            if len(data) > mesh.RECORD_BYTES:
+                data[-100] ^= 1
+            write(data)
+            if fault == "lost" and len(data) > mesh.RECORD_BYTES:
+                link.abort("lost")
+
+        link.write = fail
+
+    hosts = sum_on_sockets("unfiltered", disturb)
+    assert all(host._machine.state.call(1).accepted == tuple(NAMES) for host in hosts.values())
+
+
+def test_members_fetch_a_result_for_which_only_one_honest_member_voted() -> None:
+    def disturb(hosts: dict[PeerId, CollectiveHost]) -> None:
+        attacker = hosts[NAMES[1]]
+        send = attacker._mesh.send
+
+        def is_sent(receiver: PeerId, label: bytes, data: Any) -> bool:
+            hop = LABEL.unpack(label)[2]
+            if hop == Hop.VOTE:  # once the first member has voted too
+                attacker._loop.call_later(0.5, attacker._mesh._links[NAMES[0]].abort, "gone")
+            return hop != Hop.VOTE and (hop != Hop.DIGEST or receiver == NAMES[0])
+
+        attacker._mesh.send = lambda messages: send([x for x in messages if is_sent(*x)])
+
+    sum_on_sockets("unfiltered", disturb)
+
+
+def test_a_message_that_nobody_expects_takes_no_memory() -> None:
+    def disturb(hosts: dict[PeerId, CollectiveHost]) -> None:
+        victim, junk = hosts[NAMES[1]]._mesh, bytes(2 * mesh.RECORD_BYTES + 1)
+        deliver = victim.deliver
+        victim.deliver = lambda *given: (lengths.append(len(given[2])), deliver(*given))
+        labels = [LABEL.pack(call, bytes(16), Hop.INPUT, 0) for call in (0, 1, 2, 2**63)]
+        hosts[NAMES[0]]._mesh.send([(NAMES[1], label, junk) for label in labels])
+
+    lengths: list[int] = []
+    sum_on_sockets("unfiltered", disturb)
+    assert lengths
+    assert 2 * mesh.RECORD_BYTES + 1 not in lengths

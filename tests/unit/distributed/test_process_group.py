@@ -4,32 +4,45 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import time
 import warnings
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future as ThreadFuture
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from fractions import Fraction
 from functools import partial
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 import torch
 import torch.distributed as dist
+from msgspec.structs import replace
 from torch import Tensor
 
 import torchbft
 from checks import raises
-from torchbft.distributed import process_group
-from torchbft.distributed.allreduce.availability import NOT_FINITE, OTHER_OPERATION, WITHHELD
+from torchbft.distributed import formation, process_group
+from torchbft.distributed.allreduce.availability import LEFT, NOT_FINITE, OTHER_OPERATION, WITHHELD
 from torchbft.distributed.allreduce.messages import CallSpec
 from torchbft.distributed.allreduce.peer import CollectiveTimeouts
+from torchbft.distributed.allreduce.state import CALLS_AT_ONCE
 from torchbft.distributed.callers import Purpose
 from torchbft.distributed.collective_calls import RULE
 from torchbft.distributed.process_group import GroupOptions, ProcessGroupBFT
-from torchbft.distributed.work import Work
+from torchbft.distributed.work import Step, Work
 from torchbft.inference.redundancy.members import OTHER_REQUEST
 from torchbft.inference.redundant import vote_among_ranks
-from torchbft.primitives.errors import HaltError, MisuseError, PreconditionError
+from torchbft.primitives.errors import (
+    ConfigError,
+    HaltError,
+    MisuseError,
+    PreconditionError,
+    TorchbftError,
+)
 from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.wire import encode
 
 pytestmark = pytest.mark.filterwarnings("ignore:torchbft. this float sum is exact")
 
@@ -185,7 +198,7 @@ def test_a_failed_transfer_raises_and_leaves_no_message_behind(
 ) -> None:
     first, second = each(lambda group: group)[:2]
     with monkeypatch.context() as patch:
-        patch.setattr(first.transfers, "_timeout", 0.05)
+        patch.setattr(first, "pace", CollectiveTimeouts(timeout=0.05))
         for work in (first.send([torch.zeros(2)], 1), first.recv([torch.zeros(2)], 1)):
             with raises(HaltError, "transfer-timeout"):
                 work.wait()
@@ -313,15 +326,13 @@ def test_all_reduce_reports_excluded_ranks(each: Each) -> None:
 @pytest.mark.slow
 def test_calls_beyond_the_in_flight_limit_are_queued(each: Each) -> None:
     def act(group: ProcessGroupBFT) -> list[int]:
-        tensors = [torch.tensor(number) for number in range(2 * process_group.CALLS_AT_ONCE + 5)]
+        tensors = [torch.tensor(number) for number in range(2 * CALLS_AT_ONCE + 5)]
         works = [group.allreduce([tensor]) for tensor in tensors]
         for work in works:
             work.wait()
         return [int(tensor) for tensor in tensors]
 
-    assert (
-        each(act) == [[4 * number for number in range(2 * process_group.CALLS_AT_ONCE + 5)]] * RANKS
-    )
+    assert each(act) == [[4 * number for number in range(2 * CALLS_AT_ONCE + 5)]] * RANKS
 
 
 def test_the_robust_mode_reports_its_risk(each: Each) -> None:
@@ -409,7 +420,7 @@ def test_a_call_fails_if_more_than_f_ranks_are_unreachable() -> None:
         groups[0].barrier().wait()
     assert "2, 3" in str(caught.value)
     for group in groups:
-        group.shutdown()
+        group.abort()
 
 
 def test_unsupported_operations_and_groups_are_rejected(each: Each) -> None:
@@ -442,15 +453,119 @@ def test_a_rank_with_an_identity_key_cannot_be_impersonated() -> None:
     keys = [SigningKey.derive(bytes(32), str(rank)) for rank in range(RANKS)]
     publics = [key.public for key in keys]
     honest = [GroupOptions(key=key, publics=publics) for key in keys]
-    unsigned = process_group.Announcement("127.0.0.1", 1, bytes(32))
-    signed = process_group._sign_announcement(unsigned, 1, honest[1])
-    assert process_group._verify_announcement(process_group.encode(signed), 1, honest[0]).port == 1
-    for forged in (unsigned, process_group.replace(signed, port=2)):
+    unsigned = formation.Announcement("127.0.0.1", 1, "machine", bytes(32))
+    signed = formation.sign_announcement(unsigned, 1, honest[1])
+    assert formation.verify_announcement(encode(signed), 1, honest[0]).port == 1
+    for forged in (unsigned, replace(signed, port=2)):
         with raises(HaltError, "impersonated-rank") as caught:
-            process_group._verify_announcement(process_group.encode(forged), 1, honest[0])
+            formation.verify_announcement(encode(forged), 1, honest[0])
         assert "rank 1" in str(caught.value)
     with raises(MisuseError, "rank-key-mismatch"):
-        process_group._sign_announcement(unsigned, 0, honest[1])
+        formation.sign_announcement(unsigned, 0, honest[1])
+
+
+def form(store: Any, options: list[GroupOptions], key: int = 0, delay: float = 0.0) -> list[Any]:
+    """Return each rank's contacts. The last rank is late."""
+
+    def exchange(rank: int) -> Any:
+        time.sleep(delay * (rank == len(options) - 1))
+        own = formation.Formation(store, rank, len(options), options[rank])
+        return own.exchange(1000 + rank, bytes([key, rank]) * 16, 20.0)
+
+    with ThreadPoolExecutor(len(options)) as pool:
+        return list(pool.map(exchange, range(len(options))))
+
+
+def test_ranks_ignore_the_entries_of_an_earlier_group_in_their_store() -> None:
+    store = dist.HashStore()
+    form(store, [GroupOptions()] * 3, key=1)
+    for contacts in form(store, [GroupOptions()] * 3, key=2, delay=0.2):
+        assert [contact.public[0] for contact in contacts] == [2] * 3
+
+
+def test_ranks_on_several_hosts_need_keys_or_the_opt_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    hosts = ["198.51.100.1", "198.51.100.2"]  # only announced, and never dialed
+    plain = [GroupOptions(host=host) for host in hosts]
+    assert formation.Formation(dist.HashStore(), 0, 2, plain[0]).listen_host == "127.0.0.1"
+    with raises(ConfigError, "unprotected") as caught:
+        form(dist.HashStore(), plain)
+    assert "TORCHBFT_TRUST=store" in caught.value.hint
+    keys = [SigningKey.derive(bytes(32), host) for host in hosts]
+    publics = [key.public for key in keys]
+    signed = [
+        GroupOptions(host=x, key=k, publics=publics) for x, k in zip(hosts, keys, strict=True)
+    ]
+    assert [contact.host for contact in form(dist.HashStore(), signed)[0]] == hosts
+    monkeypatch.setenv("TORCHBFT_TRUST", "join, store")
+    assert [contact.host for contact in form(dist.HashStore(), plain)[0]] == hosts
+    with raises(ConfigError, "no-address"):
+        form(dist.HashStore(), [GroupOptions(host="127.0.0.1"), plain[1]])
+    monkeypatch.setenv("TORCHBFT_TRUST", "stores")
+    with raises(ConfigError, "invalid-argument"):
+        form(dist.HashStore(), plain)
+
+
+def test_a_rank_announces_its_address_towards_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MASTER_ADDR", "::1")
+    assert formation.Formation(dist.HashStore(), 0, 1, GroupOptions()).listen_host == "::1"
+    store = dist.PrefixStore("group", dist.TCPStore("127.0.0.1", 0, 1, True))
+    assert formation.Formation(store, 0, 1, GroupOptions()).listen_host == "127.0.0.1"
+
+
+def test_torchs_timeouts_are_kept() -> None:
+    dist.init_process_group("torchbft", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        groups = dist.group.WORLD, dist.new_group(), dist.new_group(timeout=timedelta(seconds=7))
+        assert [group.pace.arrival for group in groups] == [1800, 1800, 7]
+        groups[1].set_timeout(timedelta(seconds=9))
+        assert groups[1].pace.arrival == 9
+        assert groups[1].get_group_store().check(["rank/0"])
+    finally:
+        dist.destroy_process_group()
+
+
+def test_a_barrier_waits_for_its_own_timeout_and_then_notices_a_rank_that_left() -> None:
+    def act(group: ProcessGroupBFT) -> None:
+        options = dist.BarrierOptions()
+        options.timeout = timedelta(minutes=5)
+        time.sleep(1.0 * (group.rank() == 0))
+        group.barrier(options).wait()
+        assert not group._warned
+        if group.rank() == 0:
+            group.shutdown()
+            return
+        with raises(HaltError, "collective-failed") as caught:
+            group.monitored_barrier(timedelta(minutes=5))
+        assert f"rank 0 does not count: {LEFT}" in str(caught.value)
+
+    groups = create_groups([GroupOptions()] * RANKS, seconds=0.3)
+    with pytest.warns(UserWarning, match=LEFT), ThreadPoolExecutor(RANKS) as pool:
+        list(pool.map(act, groups))
+    for group in groups:
+        group.abort()
+
+
+def test_abort_releases_waiting_calls() -> None:
+    groups = create_groups([GroupOptions()] * RANKS, seconds=600.0)
+    barrier, receive = groups[0].barrier(), groups[0].recv([torch.ones(1)], 1)
+    for group in groups:
+        group.abort()
+    for pending in (barrier, receive):
+        with raises(TorchbftError, "group-destroyed"):
+            pending.wait()
+
+
+def test_results_are_written_on_the_callers_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    events, pending = [], ThreadFuture()
+    stream = MagicMock(synchronize=lambda: events.append("synchronize"))
+    stream.__enter__ = lambda _: events.append("enter")
+    stream.__exit__ = lambda *_: events.append("exit")
+    with monkeypatch.context() as patch:  # the stream is the one at the time of the call
+        patch.setattr("torchbft.distributed.work._current_stream", lambda device: stream)
+        started = Work([Step(pending, events.append)], [torch.empty(1, device="meta")])
+    pending.set_result("write")
+    started.wait()
+    assert events == ["enter", "write", "synchronize", "exit"]
 
 
 @pytest.mark.parametrize("deterministic", [True, False])

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 
 import torch
 from torch import Tensor
@@ -20,6 +21,7 @@ from torchbft.distributed.allreduce import reduction
 from torchbft.distributed.allreduce.messages import SLICED, CallSpec
 from torchbft.primitives.digests import Buffer, blake3_digest
 from torchbft.primitives.errors import PreconditionError
+from torchbft.primitives.faults import FaultModel
 from torchbft.tensors.aggregation import check_updates
 from torchbft.tensors.exact import all_finite, spans
 from torchbft.tensors.workspace import pooled_empty
@@ -41,6 +43,8 @@ DTYPES = {
         torch.complex128,
     )
 }
+
+SPECS_KEPT = 1024
 
 COLUMNS = 1 << 16
 """Elements combined per block, chosen so that one row of a block stays in the L2 cache."""
@@ -71,14 +75,16 @@ def _lookup_dtype(name: str) -> torch.dtype:
     return DTYPES[name]
 
 
+@lru_cache(maxsize=SPECS_KEPT)
 def check_spec(spec: CallSpec, members: int) -> None:
     """Raise PreconditionError unless the operation is valid for its dtype, mode and group size."""
     dtype = _lookup_dtype(spec.dtype)
     if dtype.is_complex:
         ops = ["sum", "mean"]
     else:
-        extra = ["mean"] if dtype.is_floating_point else ["band", "bor", "bxor"]
-        ops = ["sum", "product", "min", "max", *extra]
+        ops = ["sum", "product", "min", "max"]
+        ops += ["mean"] if dtype != torch.bool else []
+        ops += ["band", "bor", "bxor"] if not dtype.is_floating_point else []
     if spec.op not in (*ops, "gather"):
         what, hint = f"{spec.op} is not defined for {spec.dtype}", f"use one of {', '.join(ops)}"
         raise PreconditionError(what, where="torchbft", hint=hint, code="unsupported-op")
@@ -155,8 +161,7 @@ def is_invalid_part(spec: CallSpec, piece_B: Tensor) -> bool:
     A NaN or Inf would spread to every member's result. The sliced modes also reject float64 values
     whose squares overflow.
     """
-    is_filtered = spec.op in ("sum", "mean") and spec.mode != "unfiltered"
-    if not is_filtered or not piece_B.is_floating_point() or not len(piece_B):
+    if not spec.is_filtered or not piece_B.is_floating_point() or not len(piece_B):
         return False
     if spec.mode in SLICED and piece_B.dtype == torch.float64:
         return check_updates([piece_B], len(piece_B)) != [None]
@@ -169,7 +174,7 @@ def combine(
     """Combine the same part of each accepted contribution, in order.
 
     A floating-point sum is scaled by ``members`` / N to make up for missing contributions, and a
-    mean is the sum divided by N. Sums of integers are never scaled.
+    mean is the sum divided by N. Sums of integers are never scaled, and their means are truncated.
 
     Args:
         spec: The operation.
@@ -183,7 +188,7 @@ def combine(
         tensor([4., 4.])
     """
     result_B = pooled_empty(len(rows[0]), rows[0]) if out_B is None else out_B
-    wide = torch.float32 if result_B.dtype in (torch.float16, torch.bfloat16) else result_B.dtype
+    wide = _accumulator(result_B.dtype, spec.op)
     for span in spans(len(result_B), COLUMNS):
         block = rows[0][span].to(wide, copy=wide != result_B.dtype)
         total = block if wide != result_B.dtype else result_B[span].copy_(block)
@@ -195,8 +200,28 @@ def combine(
     return result_B
 
 
+def combine_whole(
+    spec: CallSpec, rows: Sequence[Tensor], members: int, out_D: Tensor | None = None
+) -> Tensor:
+    """Combine whole contributions in any mode, with the bits that their slices would give."""
+    if spec.mode not in SLICED or not len(rows[0]):
+        return combine(spec, rows, members, out_D)
+    slices = zip(*(split_parts(row, members) for row in rows), strict=True)
+    filled = (one for one in slices if len(one[0]) and reduction.reads_gram(spec.rule))
+    matrices = tuple(reduction.gram(spec, one) for one in filled)
+    result_D = reduction.reduce(spec, rows, matrices, FaultModel(members).f, members)
+    return result_D if out_D is None else out_D.copy_(result_D)
+
+
+def _accumulator(dtype: torch.dtype, op: str) -> torch.dtype:
+    if dtype in (torch.float16, torch.bfloat16):
+        return torch.float32
+    is_integer = not (dtype.is_floating_point or dtype.is_complex)
+    return torch.int64 if is_integer and op == "mean" else dtype
+
+
 def _scale(op: str, total: Tensor, rows: int, members: int) -> None:
     if op == "mean":
-        total.div_(rows)
+        total.div_(rows, rounding_mode="trunc" if total.dtype == torch.int64 else None)
     elif op == "sum" and (total.is_floating_point() or total.is_complex()) and rows < members:
         total.mul_(members / rows)

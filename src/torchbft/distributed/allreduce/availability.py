@@ -17,6 +17,8 @@ EQUIVOCATED = "equivocated: signed two different statements for one slot"
 WITHHELD = "withheld: committed to a tensor but did not deliver it"
 NOT_FINITE = "not finite: its tensor contains NaN or Inf"
 BAD_REVEAL = "bad reveal: does not match its commitment"
+RECOMMITTED = "recommitted: changed its commitment after tensors may have been revealed"
+LEFT = "left: it has shut down its process group"
 OTHER_OPERATION = "called another operation"
 
 _STATUS = tuple(HoldStatus)

@@ -12,7 +12,9 @@ from torchbft.distributed.allreduce import slices
 from torchbft.distributed.allreduce.availability import (
     ABSENT,
     EQUIVOCATED,
+    LEFT,
     OTHER_OPERATION,
+    RECOMMITTED,
     contributors,
     exclusion_reason,
     reports_by_author,
@@ -20,6 +22,7 @@ from torchbft.distributed.allreduce.availability import (
 )
 from torchbft.distributed.allreduce.messages import SLICED, CallSpec, HoldStatus, decode_commitment
 from torchbft.distributed.allreduce.state import Call, CallWindow, GroupState, WindowKind
+from torchbft.distributed.allreduce.unanimous import reports
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import encode
 
@@ -43,7 +46,11 @@ def expected_members(state: GroupState, call: Call) -> set[PeerId]:
 def close_window(state: GroupState, call: Call) -> None:
     """Apply the outcome of the current window, then open the next one or end the call."""
     if call.index == 0:
-        _after_commit(state, call)
+        if standing := reports.standing_vote(state, call):
+            reports.let_stand(state, call, *standing)
+        else:
+            _after_commit(state, call)
+        reports.pause(state, call)
         return
     if not ends_by_quorum(call):
         silent = expected_members(state, call) - call.authors(call.index)
@@ -75,11 +82,17 @@ def _after_commit(state: GroupState, call: Call) -> None:
     spec = _agreed_spec(state, call, [commit.spec for commit in commits.values()])
     if spec is None:
         return
+    echoed = reports.echoed_commitments(state, call)
     for author, commit in commits.items():
-        if commit.spec == spec:
-            call.commits[author] = commit
-        else:
+        if commit.spec.is_farewell and not spec.is_farewell:
+            call.exclude(author, LEFT)
+            state.absent += [author] if author not in state.absent else []
+        elif commit.spec != spec:
             call.exclude(author, f"{OTHER_OPERATION}: {commit.spec}")
+        elif echoed.get(author, commit.digest) != commit.digest:
+            call.exclude(author, RECOMMITTED)
+        else:
+            call.commits[author] = commit
     call.spec, call.parts = spec, num_parts(spec, len(state.group.names))
     _begin(state, call, spec)
 
@@ -111,9 +124,9 @@ def _begin(state: GroupState, call: Call, spec: CallSpec) -> None:
 
 def _after_hold(state: GroupState, call: Call) -> None:
     """Accept each contribution that f+1 members hold, since an honest one will then serve it."""
-    reports = reports_by_author(state, call, call.index)
+    observed = reports_by_author(state, call, call.index)
     for author in contributors(call):
-        statuses = [report[author] for report in reports.values()]
+        statuses = [report[author] for report in observed.values()]
         if author in state.convicted:
             call.exclude(author, EQUIVOCATED)
         elif statuses.count(HoldStatus.HELD) < state.group.faults.one_honest:

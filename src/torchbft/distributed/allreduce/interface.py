@@ -1,19 +1,114 @@
-"""Inputs and effects of ``AllReduceMachine``, in addition to those in ``primitives.effects``."""
+"""Inputs and effects of ``CollectivePeer``, in addition to those in ``primitives.effects``."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from torchbft.distributed.allreduce.messages import CallSpec
 from torchbft.distributed.allreduce.state import WindowKind
+from torchbft.primitives.digests import Buffer
 from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.ids import PeerId
+
+# The unanimous path
+
+
+class StartCall(NamedTuple):
+    """Input: the local caller makes a collective call. Calls start in order.
+
+    Attributes:
+        data: The bytes of its tensor, if it contributes one. They must not change during the call.
+        seconds: How long to wait for the others to make the call, which fails without a quorum by
+            then. With None, wait for one window, and for a quorum without limit.
+    """
+
+    call: int
+    spec: CallSpec
+    data: Buffer | None
+    seconds: float | None = None
+
+
+DirectMessage = tuple[PeerId, bytes, Buffer]
+"""The receiver, the label and the data."""
+
+
+class Transmit(NamedTuple):
+    """Effect: send messages over private, authenticated links."""
+
+    messages: Sequence[DirectMessage]
+
+
+class Delivered(NamedTuple):
+    """Input: a message that another member has transmitted."""
+
+    sender: PeerId
+    label: bytes
+    data: Buffer
+
+
+class LinksChanged(NamedTuple):
+    """Input: the members to which this one has no link, and those for which it no longer waits."""
+
+    down: frozenset[PeerId]
+    away: frozenset[PeerId] = frozenset()
+
+
+class Compute(NamedTuple):
+    """Effect: call a pure function, which takes too long to delay messages, and reply."""
+
+    call: int
+    function: Callable[[], object]
+
+
+class Computed(NamedTuple):
+    """Input: the host's answer to a ``Compute``."""
+
+    call: int
+    value: object
+
+
+class CallAgreed(NamedTuple):
+    """Effect: the call is over. ``parts`` are all tensors in order, or the result's slices."""
+
+    call: int
+    parts: Sequence[Buffer]
+
+
+class Attempt(NamedTuple):
+    """What a member has done on the unanimous path, before a call went to the ledger.
+
+    Attributes:
+        began_at: When the call was made, if that was earlier.
+        seconds: As in ``StartCall``.
+        vote: See ``CallCommitment``.
+        echo: See ``CallCommitment``.
+        has_returned: The caller has its result, so the member only reports its vote.
+    """
+
+    began_at: float | None = None
+    seconds: float | None = None
+    vote: bytes | None = None
+    echo: bytes = b""
+    has_returned: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class FallBack:
+    """Effect: keep and serve these parts, by digest, and reply with ``BeginCall``, in order."""
+
+    call: int
+    attempt: Attempt
+    parts: Mapping[bytes, Buffer] = field(default_factory=dict)
+
+
+# The ledger's path
 
 
 @dataclass(frozen=True, slots=True)
 class BeginCall:
-    """Input: the local caller makes a collective call.
+    """Input: the host is ready to serve its tensor for a call on the ledger.
 
     Attributes:
         call: The sequence number of the call.
@@ -21,12 +116,14 @@ class BeginCall:
         leaves: The concatenated digests of the local parts. Empty if this member contributes
             nothing, as in a barrier or another member's broadcast.
         valid: For each local part, whether it may enter the result (see ``PartStored``).
+        attempt: As in ``FallBack``.
     """
 
     call: int
     spec: CallSpec
     leaves: bytes
     valid: tuple[bool, ...]
+    attempt: Attempt = field(default_factory=Attempt)
 
 
 @dataclass(frozen=True, slots=True)

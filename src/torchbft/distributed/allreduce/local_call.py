@@ -6,19 +6,24 @@ from collections.abc import Iterable
 
 from torchbft.distributed.allreduce import messages as m
 from torchbft.distributed.allreduce import slices
-from torchbft.distributed.allreduce.availability import contributors
-from torchbft.distributed.allreduce.interface import BeginCall, CallDecided, SubmitCallTx
+from torchbft.distributed.allreduce.availability import ABSENT, contributors
+from torchbft.distributed.allreduce.decisions import expected_members
+from torchbft.distributed.allreduce.interface import Attempt, BeginCall, CallDecided, SubmitCallTx
 from torchbft.distributed.allreduce.member import RESEND_SECONDS, LocalMember
 from torchbft.distributed.allreduce.parts import PartTracker
 from torchbft.distributed.allreduce.reveals import RevealExchange
 from torchbft.distributed.allreduce.slice_worker import SliceWorker
-from torchbft.distributed.allreduce.state import Call, PartId, WindowKind
+from torchbft.distributed.allreduce.state import Call, PartId, SliceClaim, WindowKind
+from torchbft.distributed.allreduce.unanimous.route import route_of
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import encode
 
 FINAL_FETCH = -1
 """The index of a local window after the last one, in which the result's inputs are fetched."""
+
+REPORTING_SHARE = 0.25
+"""However long the unanimous path took, this much of the commit window is left for the reports."""
 
 TOO_LATE = "this member was too far behind, and the others no longer hold the call's tensors"
 
@@ -40,24 +45,32 @@ class LocalCall:
         self.worker = SliceWorker(member, self.reveals, self.parts)
         self.has_begun = self.is_running = False
         self._salt = self._leaves = b""
+        self._attempt, self._commit_seconds = Attempt(), 0.0
         self._opened_at: dict[int, float] = {}  # when we saw each window open
         self._grace_ends: dict[int, float] = {}  # see _may_report
         self._signed: set[tuple[int, str]] = set()  # slots that must never be signed again
         self._resend_at: dict[bytes, float] = {}  # transactions that are not final yet
         self._gossiped: dict[tuple[int, PeerId], bytes] = {}  # other members' items
 
-    def begin(self, begin: BeginCall, window_seconds: float) -> None:
-        """Start the call with the local contribution."""
+    def begin(self, begin: BeginCall, timeout: float, transfer: float) -> None:
+        """Start the call with the local contribution. Each window lasts for both times together."""
         self.has_begun = self.is_running = True
+        self._attempt = attempt = begin.attempt
+        self._commit_seconds = (attempt.seconds or timeout) + transfer
+        if attempt.began_at is not None:
+            longest = self._commit_seconds * (1 - REPORTING_SHARE)
+            self._opened_at[0] = max(attempt.began_at, self._member.now - longest)
         self._salt, self._leaves = self._member.derive("salt", self._number), begin.leaves
-        self.parts.window_seconds = window_seconds
+        self.parts.window_seconds = timeout + transfer
         self.parts.stored.update(zip(m.split_leaves(begin.leaves), begin.valid, strict=True))
 
     def commit(self, begin: BeginCall, finished_through: int) -> None:
         """Queue our commitment, which also tells the group which older calls we have finished."""
         group, me = self._member.group, self._member.name
         digest = m.commitment(group.id, self._number, me, self._salt, self._leaves)
-        body = m.CallCommitment(begin.spec, digest, finished_through)
+        body = m.CallCommitment(
+            begin.spec, digest, finished_through, begin.attempt.vote, begin.attempt.echo
+        )
         self._submit(0, encode(body))
 
     def on_item(self, item: m.CallItem, tx: bytes) -> None:
@@ -68,10 +81,16 @@ class LocalCall:
         """Do everything that is now possible for this call."""
         if not self.is_running:
             return []
+        if self._attempt.has_returned:
+            resent = self._resend()
+            self.is_running = bool(self._resend_at)
+            return resent
         if self._number < self._member.state.oldest:
             return self._finish(CallDecided(self._number, failure=TOO_LATE))
         call = self._member.state.call(self._number)
         self._opened_at.setdefault(_timer_index(call), self._member.now)
+        if call.standing is not None:
+            return self._conclude_with_vote(call, call.standing)
         effects: list[Effect] = []
         if call.index > 0 or call.over:
             effects += self.reveals.check(call)
@@ -97,9 +116,40 @@ class LocalCall:
             effects = self._report_verdicts(call)
         elif call.index > 0:
             effects = self._report_claims(call)
-        if self._has_timed_out(call) and (call.index, "close") not in self._signed:
+        elif failure := self._shortage(call):
+            return self._finish(CallDecided(call.number, failure=failure))
+        is_over = self._has_timed_out(call) or self._waits_in_vain(call)
+        if is_over and (call.index, "close") not in self._signed:
             self._vote_timeout(call)
         return effects
+
+    def _known_authors(self, call: Call) -> set[PeerId]:
+        """Return the members whose items for the current window we hold."""
+        known = {author for at, author in self._gossiped if at == call.index}
+        own = {self._member.name} if (call.index, "item") in self._signed else set()
+        return known | own | call.authors(call.index)
+
+    def _shortage(self, call: Call) -> str:
+        """Return why the call fails, if too few have made it to close its commit window in time."""
+        if self._attempt.seconds is None or not self._has_timed_out(call):
+            return ""
+        group, known = self._member.group, self._known_authors(call)
+        if len(known) >= group.faults.quorum:
+            return ""
+        missing = ", ".join(name for name in group.names if name not in known)
+        return (
+            f"too few members made the call within {self._commit_seconds:g} s ({missing}: {ABSENT})"
+        )
+
+    def _waits_in_vain(self, call: Call) -> bool:
+        """Return whether only members that are away keep the window open."""
+        member = self._member
+        if not member.away:
+            return False
+        known = self._known_authors(call)
+        missing = expected_members(member.state, call) - known
+        has_enough = call.index > 0 or len(known) >= member.group.faults.quorum
+        return has_enough and bool(missing) and missing <= member.away
 
     def _needed_parts(self, call: Call) -> Iterable[PartId]:
         """Return the parts of contributions that this member must hold for the current window."""
@@ -163,6 +213,7 @@ class LocalCall:
         """
         state, now = self._member.state, self._member.now
         disputes = (pair for pair in state.disputes if self._member.name in pair)
+        awaited = awaited - self._member.away
         if awaited.difference(state.recent_withholders(), *disputes):
             return self._has_timed_out(call)
         elapsed = now - self._opened_at[call.index]
@@ -172,12 +223,10 @@ class LocalCall:
     def _vote_timeout(self, call: Call) -> None:
         """List the authors whose items we hold, and resubmit those items so they are finalized."""
         member, index = self._member, call.index
-        gossiped = {author: tx for (at, author), tx in self._gossiped.items() if at == index}
-        known = set(gossiped) | call.authors(index)
-        if (index, "item") in self._signed:
-            known.add(member.name)
-        for tx in gossiped.values():
-            self._resend_at.setdefault(tx, member.now)
+        for (at, _), tx in self._gossiped.items():
+            if at == index:
+                self._resend_at.setdefault(tx, member.now)
+        known = self._known_authors(call)
         vote = m.CallWindowTimeout(*member.header(self._number), index, member.group.bitmap(known))
         self._signed.add((index, "close"))
         self._resend_at[m.sign(vote, member.key)] = member.now
@@ -206,6 +255,22 @@ class LocalCall:
         )
         return self._finish(decided)
 
+    def _conclude_with_vote(self, call: Call, vote: SliceClaim) -> list[Effect]:
+        """Report the result that stands. Unless we voted for it, fetch it from those that did."""
+        route = route_of(call.agreed_spec, self._member.names)
+        assert route is not None, "an honest member has taken it"
+        wanted = dict(enumerate(m.split_leaves(vote.body)))
+        if route.is_sliced and route.is_scatter:  # the voters had this digest from us
+            wanted = {self._member.index: wanted[self._member.index]}
+        elif vote.body != self._attempt.vote and {*wanted.values()} - self.parts.stored.keys():
+            if self._has_timed_out(call):
+                return self._finish(CallDecided(call.number, failure=TOO_LATE))
+            return self.parts.fetch_from(call, wanted.values(), vote.by)
+        if route.is_sliced:
+            return self._finish(CallDecided(call.number, call.accepted, result=wanted))
+        leaves = {call.accepted[place]: (leaf,) for place, leaf in wanted.items()}
+        return self._finish(CallDecided(call.number, call.accepted, leaves))
+
     def _finish(self, decided: CallDecided) -> list[Effect]:
         self.is_running = False
         return [decided]
@@ -232,7 +297,9 @@ class LocalCall:
         return self._member.now >= self._window_end(call)
 
     def _window_end(self, call: Call) -> float:
-        return self._opened_at.get(_timer_index(call), self._member.now) + self.parts.window_seconds
+        index = _timer_index(call)
+        seconds = self.parts.window_seconds if index else self._commit_seconds
+        return self._opened_at.get(index, self._member.now) + seconds
 
 
 def _timer_index(call: Call) -> int:

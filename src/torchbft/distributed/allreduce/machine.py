@@ -9,9 +9,12 @@ References:
     scale"): a sliced all-reduce with commitments, accusations and random validators.
 
 Protocol:
-    A call passes through a sequence of *windows*. In each window a member submits at most one
-    signed *item* to the group's ledger. A window closes when all expected items are finalized, or
-    when n−f members have timed out and every item that they list is finalized.
+    A call comes here if the unanimous path (``unanimous/machine.py``) fails or does not apply.
+
+    It passes through a sequence of *windows*. In each window a member submits at most one signed
+    *item* to the group's ledger. A window closes when all expected items are finalized, or when
+    n−f members have timed out and every item that they list is finalized. A member times out early
+    if it waits only for members that have long been unreachable.
 
     1. *Commit.* Upon a local call, submit the operation and H(domain ‖ group ‖ call ‖ peer ‖ salt
        ‖ h), where h is the digest of the digests (*leaves*) of the tensor's parts.
@@ -91,6 +94,11 @@ SLOWEST_BYTES_PER_SECOND = 10_000_000
 honest members would appear to withhold a 2 GB tensor that takes minutes to send."""
 
 
+def transfer_seconds(size: int) -> int:
+    """Return the time that a timeout allows for transferring so many bytes."""
+    return size // SLOWEST_BYTES_PER_SECOND
+
+
 @dataclass(frozen=True, slots=True)
 class CollectiveConfig:
     """This member's name, and the timeout of each window in seconds, excluding transfer time."""
@@ -118,16 +126,14 @@ class AllReduceMachine:
     ) -> None:
         if application.state.group.publics.get(config.me) != key.public:
             raise MisuseError(f"the group does not list {config.me} with this key")
-        self._member, self._timeout = (
-            LocalMember(config.me, key, secret, application),
-            config.timeout,
-        )
+        self.member = LocalMember(config.me, key, secret, application)
+        self._timeout = config.timeout
         self._calls: dict[int, LocalCall] = {}
 
     @property
     def state(self) -> GroupState:
         """The state agreed on the ledger."""
-        return self._member.state
+        return self.member.state
 
     def start(self, now: float) -> list[Effect]:
         """Return no effects: the machine is silent until a call begins."""
@@ -139,7 +145,7 @@ class AllReduceMachine:
         Only the affected call is advanced. With dozens of calls in flight, visiting each of them
         for every message would be slower than messages arrive.
         """
-        self._member.now = now
+        self.member.now = now
         if isinstance(event, Received):
             return self._on_message(event.sender, event.message)
         if isinstance(event, interface.CallTxReceived):
@@ -172,13 +178,13 @@ class AllReduceMachine:
         self._calls.pop(call, None)
 
     def _begin(self, begin: interface.BeginCall) -> list[Effect]:
-        local = self._local_call(begin.call)
-        if local is None or local.has_begun:
-            raise MisuseError(f"call {begin.call} has already begun or is out of range")
+        local = self._calls.setdefault(begin.call, LocalCall(self.member, begin.call))
+        if local.has_begun:
+            raise MisuseError(f"call {begin.call} has already begun")
         arithmetic.check_spec(begin.spec, len(self.state.group.names))
-        transfer = arithmetic.part_bytes(begin.spec, 1, 0) // SLOWEST_BYTES_PER_SECOND
-        local.begin(begin, self._timeout + transfer)
-        local.commit(begin, self._finished_through())
+        local.begin(begin, self._timeout, transfer_seconds(arithmetic.part_bytes(begin.spec, 1, 0)))
+        # A late report is out of order, so earlier calls may still be about to begin.
+        local.commit(begin, 0 if begin.attempt.has_returned else self._finished_through())
         return local.step()
 
     def _finished_through(self) -> int:
@@ -187,18 +193,16 @@ class AllReduceMachine:
 
     def _local_call(self, number: int) -> LocalCall | None:
         """Return a call's local state, creating it if needed, or None if it is out of range."""
-        if not self.state.is_tracked(number):
-            return None
-        if number not in self._calls:
-            self._calls[number] = LocalCall(self._member, number)
-        return self._calls[number]
+        if number not in self._calls and self.state.is_tracked(number):
+            self._calls[number] = LocalCall(self.member, number)
+        return self._calls.get(number)
 
     def _on_tx(self, tx: bytes) -> list[Effect]:
         try:
             statement = m.parse(tx)[0]
         except DecodeError:
             return []
-        if self._member.application.tx_error(tx) is None:
+        if self.member.application.tx_error(tx) is None:
             local = self._local_call(statement.call)
             if local is not None and isinstance(statement, m.CallItem):
                 local.on_item(statement, tx)

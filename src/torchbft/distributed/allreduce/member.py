@@ -18,6 +18,8 @@ class LocalMember:
     Attributes:
         state: The state agreed on the ledger. The application updates it in place.
         now: The time of the input being processed.
+        index: Its place in ``names``.
+        away: The members that have been unreachable for too long to wait for them.
     """
 
     def __init__(
@@ -25,7 +27,10 @@ class LocalMember:
     ) -> None:
         self.name, self.key, self._secret, self.application = name, key, secret, application
         self.state, self.group = application.state, application.state.group
+        self.names = self.group.names
+        self.index = self.names.index(name)
         self.now = 0.0
+        self.away: frozenset[PeerId] = frozenset()
 
     def header(self, call: int) -> tuple[int, bytes, int, str]:
         """Return the fields with which each of this member's statements in a call begins."""

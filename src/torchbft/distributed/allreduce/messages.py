@@ -47,8 +47,11 @@ PARSE_CACHE = 1024
 MemberBitmap = Annotated[bytes, msgspec.Meta(min_length=1, max_length=MAX_MEMBERS // 8)]
 """One bit per member, in order of name. Member 0 is the lowest bit of the first byte."""
 
+Digests = Annotated[bytes, msgspec.Meta(max_length=MAX_MEMBERS * DIGEST_BYTES)]
+
 Mode = Literal["commitment", "unfiltered", "robust", "strict"]
-"""``unfiltered`` is the commitment mode, except that NaN and Inf enter a sum like other values."""
+"""``unfiltered`` is the commitment mode, except that NaN and Inf enter a sum like other values,
+and that the unanimous path sends the tensors without committing to them first."""
 
 Collective = Literal["all_reduce", "reduce_scatter", "all_gather", "broadcast", "barrier"]
 Op = Literal["sum", "mean", "min", "max", "product", "band", "bor", "bxor", "gather"]
@@ -78,9 +81,25 @@ class CallSpec(Wire, frozen=True):
     authors: Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_MEMBERS)] = ()
     """The only contributors to a gather. Empty means all members."""
 
+    @property
+    def is_filtered(self) -> bool:
+        """Whether a tensor with NaN or Inf is excluded."""
+        return self.op in ("sum", "mean") and self.mode != "unfiltered"
+
+    @property
+    def is_farewell(self) -> bool:
+        """Whether this is the barrier with which a member leaves the group."""
+        return self == FAREWELL
+
     def __str__(self) -> str:
+        if self.is_farewell:
+            return "leaving the group"
         text = f"{self.collective} {self.op} of {self.dtype} {tuple(self.shape)}, {self.mode}"
         return f"{text}, {self.rule}" if self.rule else text
+
+
+BARRIER = CallSpec("barrier", "commitment", "gather", "uint8", ())
+FAREWELL = CallSpec("barrier", "commitment", "gather", "uint8", (), "farewell")
 
 
 class _CallStatement(Wire, frozen=True):
@@ -108,7 +127,7 @@ class CallReveal(_CallStatement, frozen=True, tag="allreduce.open"):
     """The preimage of a commitment. It is signed, so that a mismatch is transferable evidence."""
 
     salt: Bytes32
-    leaves: Annotated[bytes, msgspec.Meta(max_length=MAX_MEMBERS * DIGEST_BYTES)]
+    leaves: Digests
 
     def matches(self, digest: bytes) -> bool:
         """Return whether this is the preimage of the given commitment."""
@@ -139,6 +158,10 @@ class CallCommitment(Wire, frozen=True):
     digest: Bytes32
     done: Count = 0
     """The author has finished all calls up to this one and will not fetch their tensors again."""
+    vote: Digests | None = None
+    """The parts of the result for which the author has voted on the unanimous path."""
+    echo: Digests = b""
+    """The commitments of all members, if the author has echoed them on that path."""
 
 
 class HoldStatus(IntEnum):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from torchbft.distributed.allreduce import availability, slices
 from torchbft.distributed.allreduce.interface import FetchPart
@@ -81,6 +81,13 @@ class PartTracker:
             if self._needs_lookup(call, digest):
                 effects += self._request(call, part, digest, slices.result_holders(call, part))
         return effects
+
+    def fetch_from(
+        self, call: Call, digests: Iterable[bytes], holders: Sequence[PeerId]
+    ) -> list[Effect]:
+        """Request the missing ones of these parts. A digest ends with the index of its part."""
+        missing = (digest for digest in digests if digest not in self.stored)
+        return [effect for x in missing for effect in self._request(call, x[-1], x, holders)]
 
     def _needs_lookup(self, call: Call, digest: bytes) -> bool:
         """Return True once per window and new author of a missing digest: each can add holders."""

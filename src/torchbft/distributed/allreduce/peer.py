@@ -1,7 +1,8 @@
-"""One member of a collective group: PBFT and the all-reduce machine, combined by ``mux``.
+"""One member of a collective group: the unanimous path, PBFT and the all-reduce machine.
 
 Authors broadcast their transactions, and every member hands them to its own PBFT machine. The
-events of each finalized block go to the all-reduce machine.
+events of each finalized block go to the all-reduce machine. Upon a commitment, by either way, the
+unanimous path gives its call up.
 """
 
 from __future__ import annotations
@@ -12,8 +13,10 @@ from dataclasses import dataclass
 from torchbft.distributed.allreduce import interface
 from torchbft.distributed.allreduce.application import CollectiveApplication
 from torchbft.distributed.allreduce.machine import AllReduceMachine, CollectiveConfig
+from torchbft.distributed.allreduce.messages import CallItem, parse
 from torchbft.distributed.allreduce.state import GroupState, RankGroup
-from torchbft.primitives.effects import Broadcast, Effect, Persist, Received
+from torchbft.distributed.allreduce.unanimous.machine import UnanimousMachine
+from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Tick
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.mux import Multiplexer, Routed, TaggedMachine
@@ -35,12 +38,14 @@ class CollectiveTimeouts:
         proposal_wait: How long a leader waits for a window's missing statements.
         view_timeout: How long until the next leader takes over.
         resend: The interval between resends of PBFT messages.
+        arrival: The default of ``StartCall.seconds``, which the host passes.
     """
 
     timeout: float = 30.0
     proposal_wait: float = 0.1
     view_timeout: float = 2.0
     resend: float = 0.5
+    arrival: float | None = None
 
 
 class CollectivePeer(Multiplexer):
@@ -82,9 +87,35 @@ class CollectivePeer(Multiplexer):
             self.application.completes_window,
             {},
         )
-        self._calls = AllReduceMachine(
-            CollectiveConfig(me, pace.timeout), key, secret, self.application
-        )
+        config = CollectiveConfig(me, pace.timeout)
+        self._calls = AllReduceMachine(config, key, secret, self.application)
+        self._unanimous = UnanimousMachine(config, self._calls.member)
+        self.admits = self._unanimous.admits
+        self._ledger_deadline: float | None = None
+
+    def start(self, now: float) -> list[Effect]:
+        """Start all machines. Call this once, before ``handle``."""
+        effects = super().start(now)
+        self._ledger_deadline = super().deadline()
+        return effects
+
+    def handle(self, event: object, now: float) -> list[Effect]:
+        """Process one input. Those of an ordinary call never touch the ledger's machines."""
+        if isinstance(event, interface.Delivered | interface.StartCall | interface.Computed):
+            return self._unanimous.handle(event, now)
+        effects: list[Effect] = []
+        if isinstance(event, interface.LinksChanged | Tick):
+            effects = self._unanimous.handle(event, now)
+        if isinstance(event, interface.LinksChanged):
+            self._calls.member.away, event = event.away, Tick()
+        effects += super().handle(event, now)
+        self._ledger_deadline = super().deadline()
+        return effects
+
+    def deadline(self) -> float | None:
+        """Return when to call ``handle(Tick(), now)`` if no other input arrives first."""
+        ledger, own = self._ledger_deadline, self._unanimous.deadline()
+        return own if ledger is None else ledger if own is None else min(ledger, own)
 
     @property
     def state(self) -> GroupState:
@@ -109,6 +140,8 @@ class CollectivePeer(Multiplexer):
             return [interface.CallSuspicion(event.sender, "control message with an unknown tag")]
         tx = event.message[1:]
         effects = self._feed(CALLS, interface.CallTxReceived(tx), now)
+        if self.application.tx_error(tx) is None and isinstance(item := parse(tx)[0], CallItem):
+            effects += self._unanimous.contest(item.call)
         return effects + self._feed(LEDGER, Transaction(tx, event.sender), now)
 
     def _on_effect(self, effect: Effect, now: float) -> Routed:
@@ -117,7 +150,13 @@ class CollectivePeer(Multiplexer):
                 return [Broadcast(TRANSACTION + effect.tx)], self._order(effect.tx, now)
             case Finalized():
                 events = effect.result.events
-                return [], [effect for event in events for effect in self._feed(CALLS, event, now)]
+                effects = [effect for event in events for effect in self._feed(CALLS, event, now)]
+                for number, call in sorted(self.state.calls.items()):
+                    if (0, self._me) not in call.items:
+                        effects += self._unanimous.contest(number)
+                return [], effects
+            case interface.BeginCall():
+                return [], self._feed(CALLS, effect, now)
             case PbftAccusation():
                 return [interface.CallAccusation(effect.evidence)], []
             case PbftSuspicion():

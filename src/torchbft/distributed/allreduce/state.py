@@ -13,7 +13,10 @@ from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 
-CALLS_AHEAD = 64
+CALLS_AT_ONCE = 32
+"""A member's calls in flight, counted from its oldest unfinished one. Later calls wait."""
+
+CALLS_AHEAD = 2 * CALLS_AT_ONCE
 """Items are accepted for this many calls beyond the newest: the buckets of one backward pass."""
 
 CALLS_KEPT = 128
@@ -125,6 +128,9 @@ class Call:
     silent: set[PeerId] = field(default_factory=set)
     """Members that missed a window of this call. Its later windows do not wait for them."""
 
+    standing: SliceClaim | None = None
+    """The vote from the unanimous path that has ended the call, and those that reported it."""
+
     claims: dict[tuple[WindowKind, int], SliceClaim] = field(default_factory=dict)
     """Sliced modes: the Gram matrix and the result digest of each slice."""
     public: set[int] = field(default_factory=set)
@@ -205,6 +211,10 @@ class GroupState:
     """Pairs in which one member reported that the other did not deliver. Neither can prove it."""
     suspended: list[PeerId] = field(default_factory=list)
     """At most f members that are assigned no slices, each in dispute with more than f others."""
+    unanimous_from: int = 0
+    """The first call after the latest pause of the unanimous path."""
+    pause: int = 0
+    """The number of calls in that pause."""
     digest: bytes = sha256("allreduce/genesis")
 
     @property
@@ -219,8 +229,23 @@ class GroupState:
         return max(0, self.newest - CALLS_KEPT)
 
     def is_tracked(self, number: int) -> bool:
-        """Return whether a call is neither too old nor too far ahead to accept statements for."""
+        """Return whether a call is neither too old nor far ahead of the ledger."""
         return self.oldest <= number <= self.newest + CALLS_AHEAD
+
+    def accepts(self, author: PeerId, number: int) -> bool:
+        """Return whether a member may submit statements for a call.
+
+        Unanimous calls leave no trace here, so an honest member can be any distance ahead. Each has
+        a quota of such calls, until more than f have followed it.
+        """
+        if number <= (horizon := self.newest + CALLS_AHEAD):
+            return number >= self.oldest
+        far = (call for call in self.calls.values() if horizon < call.number != number)
+        return sum(any(slot[1] == author for slot in call.slots) for call in far) < CALLS_AHEAD
+
+    def may_be_unanimous(self, number: int) -> bool:
+        """Return whether a call should first try the unanimous path, which needs every member."""
+        return number >= self.unanimous_from and not (self.absent or self.convicted or self.banned)
 
     def call(self, number: int) -> Call:
         """Return a call's state, or an empty one if the ledger has nothing for it yet."""

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from torchbft.distributed.allreduce import decisions
 from torchbft.distributed.allreduce import messages as m
 from torchbft.distributed.allreduce.state import WINDOWS_AHEAD, Call, GroupState, WindowKind
+from torchbft.distributed.allreduce.unanimous import reports
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import Evidence, Fault
@@ -58,7 +59,7 @@ def tx_error(state: GroupState, tx: bytes) -> str | None:
 
 
 def _position_error(state: GroupState, statement: m.CallTx) -> str | None:
-    if not state.is_tracked(statement.call):
+    if not state.accepts(PeerId(statement.author), statement.call):
         return f"call {statement.call} is too old or too far ahead"
     call, window = state.call(statement.call), statement.window
     if isinstance(statement, m.CallWindowTimeout):
@@ -108,6 +109,8 @@ def _apply_tx(state: GroupState, tx: bytes) -> Call:
 def _is_complete(state: GroupState, call: Call) -> bool:
     """Return whether the current window can close."""
     names, quorum = state.group.names, state.group.faults.quorum
+    if call.index == 0 and reports.standing_vote(state, call):
+        return True
     present = call.authors(call.index)
     enough = len(present - set(state.convicted)) >= quorum
     if decisions.ends_by_quorum(call):

@@ -103,12 +103,10 @@ INVALID = {
     "a reveal": reveal("a"),
     "a non-member": m.sign(m.CallItem(1, GROUP.id, 1, "z", 0, b""), KEYS[NAMES[0]]),
     "another group": m.sign(m.CallItem(1, b"\1" * 32, 1, "a", 0, b""), KEYS[NAMES[0]]),
-    "a call far ahead": item("a", 0, b"", call=CALLS_AHEAD + 1),
     "a window far ahead": item("a", 3, b""),
     "an oversized bitmap": m.sign(
         m.CallWindowTimeout(1, GROUP.id, 1, "a", 0, b"\xff"), KEYS[NAMES[0]]
     ),
-    "the largest call": item("a", 0, b"", call=2**62),
 }
 
 
@@ -144,6 +142,15 @@ def test_the_validity_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(100):
         assert app.tx_error(bytes([number]) * 100) is not None
         assert sum(map(len, app._errors)) <= 1100
+
+
+def test_each_member_has_a_quota_of_calls_far_ahead() -> None:
+    state, far = GroupState(GROUP), range(2**62 - CALLS_AHEAD - 10, 2**62)
+    apply_block(state, [commit("a", call=number) for number in far])
+    assert (sorted(state.calls), state.newest) == ([*far[:CALLS_AHEAD]], 0)
+    assert tx_error(state, commit("a", call=far[-1])) is not None
+    assert tx_error(state, item("a", 1, b"", call=far[0])) is None
+    assert tx_error(state, commit("b", call=far[-1])) is None
 
 
 def test_attackers_alone_cannot_age_out_calls() -> None:
@@ -229,6 +236,8 @@ def test_integers_are_added_exactly_and_never_scaled() -> None:
     rows = [torch.tensor([2**60 + 1]), torch.tensor([3])]
     spec = replace(SPEC, dtype="int64")
     assert arithmetic.combine(spec, rows, 4).tolist() == [2**60 + 4]
+    small = [torch.tensor([100, -3], dtype=torch.int8), torch.tensor([101, 0], dtype=torch.int8)]
+    assert arithmetic.combine(replace(spec, op="mean"), small, 4).tolist() == [100, -1]
     for op, want in (("min", 3), ("max", 2**60 + 1)):
         assert arithmetic.combine(replace(spec, op=op), rows, 4).tolist() == [want]
 
@@ -236,7 +245,7 @@ def test_integers_are_added_exactly_and_never_scaled() -> None:
 @pytest.mark.parametrize(
     ("op", "dtype", "code"),
     [
-        ("mean", "int64", "unsupported-op"),
+        ("mean", "bool", "unsupported-op"),
         ("band", "float32", "unsupported-op"),
         ("max", "complex64", "unsupported-op"),
         ("sum", "uint16", "unsupported-dtype"),
