@@ -126,15 +126,17 @@ def last_rank_of_an_even_join():
 @case()
 def count_of_a_join():
     """Rank 3 inflates the count of active ranks, by which DDP divides."""
-    all_reduce = dist.all_reduce
+    call = ProcessGroupBFT.call
 
-    def forge(tensor, *more, **named):
-        if rank == 3 and named.get("async_op"):
-            tensor.fill_(GARBAGE)
-        return all_reduce(tensor, *more, **named)
+    def forge(group, spec, tensor, *more, **named):
+        is_count = rank == 3 and spec.shape == (1,) and spec.dtype == "float32"
+        return call(group, spec, tensor * GARBAGE if is_count else tensor, *more, **named)
 
     joined, plain = DistributedDataParallel(network()), DistributedDataParallel(network())
-    with patch.object(dist, "all_reduce", forge), joined.join(divide_by_initial_world_size=False):
+    with (
+        patch.object(ProcessGroupBFT, "call", forge),
+        joined.join(divide_by_initial_world_size=False),
+    ):
         train(joined)
     train(plain)
     return joined.module[0].weight.detach() - plain.module[0].weight.detach()

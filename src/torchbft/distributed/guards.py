@@ -179,7 +179,7 @@ class Guards:
     def _gather(self, tensor: Tensor) -> ThreadFuture[CallResult]:
         sent = arithmetic.flatten_to_cpu(tensor)
         is_known = sent.dtype in arithmetic.DTYPES.values()
-        sent = (sent if is_known else sent.view(torch.uint8)).clone()
+        sent = sent if is_known else sent.view(torch.uint8)
         return self._group.call(self._group.spec("all_gather", "gather", sent), sent)
 
 

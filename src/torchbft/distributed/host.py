@@ -75,9 +75,10 @@ class HostedCall:
     """A collective call, as its caller makes it.
 
     Attributes:
-        vector_D: This member's flat CPU tensor, or None. It must not change until the call is over.
+        vector_D: This member's flat CPU tensor, or None. It must not change until the call is over,
+            or ever if its route sends it whole.
         then: Called once, on the event loop, with the result or a local failure.
-        into_D: Receives the result of a reduction. It may share memory with ``vector_D``.
+        into_D: Receives the result of a reduction. It may be a ``vector_D`` that is sliced.
         seconds: How long to wait for the others to make the call, if not the group's timeout.
     """
 
@@ -331,6 +332,4 @@ class CollectiveHost:
         if spec.collective == "reduce_scatter":
             whole_D = arithmetic.combine_whole(spec, rows, members)
             return arithmetic.split_parts(whole_D, members)[self._me]
-        if into_D is not None:  # the first row overwrites it
-            rows = [row.clone() if row.data_ptr() == into_D.data_ptr() else row for row in rows]
         return arithmetic.combine_whole(spec, rows, members, into_D)

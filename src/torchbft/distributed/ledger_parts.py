@@ -60,15 +60,13 @@ class LedgerParts:
         number, self._max_in_flight = effect.call, max(self._max_in_flight, in_flight)
         self._specs[number] = spec
         for digest, data in effect.parts.items():
-            # One may be the caller's tensor. If that is long, ``submit`` replaces it by a copy.
-            own = bytearray(data) if len(data) <= SMALL_BYTES else data
-            self._plane.hold(number, digest, memoryview(own))
+            self._plane.hold(number, digest, memoryview(data))
 
         def prepare() -> tuple[list[Tensor], bytes, tuple[bool, ...]]:
             pieces = []
             if vector_D is not None:
-                # A whole tensor is still served once its caller has it back.
-                own_D = vector_D if spec.mode in SLICED else pooled_cat([vector_D])
+                # An exact sum serves whole tensors, even once their callers have them back.
+                own_D = pooled_cat([vector_D]) if spec.mode == "unfiltered" else vector_D
                 pieces = arithmetic.split_parts(own_D, num_parts(spec, self._members))
             valid = tuple(not arithmetic.is_invalid_part(spec, piece) for piece in pieces)
             return pieces, arithmetic.part_digests(self._group, number, pieces), valid

@@ -25,11 +25,13 @@ from torch import Tensor
 
 from torchbft.primitives.errors import DecodeError
 
-_CHECKPOINT_MODULES = {
-    f"torch.distributed.checkpoint.{name}"
-    for name in ("api", "filesystem", "metadata", "planner", "storage")
+_CHECKPOINT = ("api", "filesystem", "metadata", "planner", "storage")
+_RECORD_MODULES = {
+    *(f"torch.distributed.checkpoint.{name}" for name in _CHECKPOINT),
+    "torch.distributed.pipelining._utils",
 }
-"""Their dataclasses, enums and exceptions make up distributed checkpoint's plans and results."""
+"""Their dataclasses, enums and exceptions make up the plans and results of a distributed
+checkpoint, and the shapes that the stages of a pipeline exchange."""
 
 _RECORDS = {
     "argparse.Namespace": Namespace,
@@ -138,7 +140,7 @@ def _find_record(name: str) -> Any:
     if module == "builtins" and attribute != "ExceptionGroup":  # which copies any sequence
         cls = vars(builtins).get(attribute)
         return cls if isinstance(cls, type) and issubclass(cls, Exception) else None
-    if module in _CHECKPOINT_MODULES and module in sys.modules:
+    if module in _RECORD_MODULES and module in sys.modules:
         cls = vars(sys.modules[module]).get(attribute)
         if isinstance(cls, type) and cls.__module__ == module:
             is_record = dataclasses.is_dataclass(cls) or issubclass(cls, Enum | BaseException)

@@ -25,8 +25,9 @@ from torchbft.distributed.host import CallResult
 from torchbft.distributed.objects import clear_padding
 from torchbft.distributed.reductions import Reductions
 from torchbft.distributed.transfers import Transfers
-from torchbft.distributed.work import Step, Work, write_tensor
+from torchbft.distributed.work import Step, Work, never_compiled, write_tensor
 from torchbft.primitives.errors import HaltError, PreconditionError
+from torchbft.tensors.workspace import pooled_cat
 
 # mypy: disable-error-code="override, assignment"
 
@@ -40,6 +41,7 @@ def _unsupported(operation: str) -> Callable[..., NoReturn]:
     return reject
 
 
+@never_compiled
 class Operations(CollectiveCalls):
     """The part of ``ProcessGroupBFT`` that ``torch.distributed`` calls."""
 
@@ -147,7 +149,7 @@ class Operations(CollectiveCalls):
             _check_fit("gather", rows, tensor)
         self.guards.check_caller(tensor)
         what = f"gather of {_describe(tensor)} to rank {root}"
-        step = self.transfers.exchange(what, dict(enumerate(rows)), {root: _movable(tensor)})
+        step = self.transfers.exchange(what, dict(enumerate(rows)), {root: _sent(tensor, opts)})
         return Work([step], rows, opts)
 
     def gather_single(self, output: Tensor, tensor: Tensor, opts: Any) -> dist.Work:
@@ -170,13 +172,14 @@ class Operations(CollectiveCalls):
             _check_count("scatter", pieces, self.size())
             _check_fit("scatter", pieces, output)
         self.guards.check_caller(output)
-        what, sent = f"scatter of {_describe(output)} from rank {root}", map(_movable, pieces)
+        what = f"scatter of {_describe(output)} from rank {root}"
+        sent = (_sent(piece, opts) for piece in pieces)
         step = self.transfers.exchange(what, {root: output}, dict(enumerate(sent)), needs_all=True)
         return Work([step], [output], opts)
 
     def alltoall(self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None) -> dist.Work:
         """See ``torch.distributed.all_to_all``."""
-        return Work([_all_to_all(self, outputs, inputs)], outputs, opts)
+        return Work([_all_to_all(self, outputs, inputs, opts)], outputs, opts)
 
     def all_to_all_single(
         self,
@@ -189,7 +192,7 @@ class Operations(CollectiveCalls):
         """See ``torch.distributed.all_to_all_single``."""
         outputs = _split_rows(output, output_sizes, self.size())
         inputs = _split_rows(tensor, input_sizes, self.size())
-        return Work([_all_to_all(self, outputs, inputs)], [output], opts)
+        return Work([_all_to_all(self, outputs, inputs, opts)], [output], opts)
 
     def send(self, tensors: list[Tensor], rank: int, tag: int = 0) -> dist.Work:
         """See ``torch.distributed.isend``."""
@@ -250,9 +253,8 @@ def _gather_rows(group: Operations, outputs: Sequence[Tensor], tensor: Tensor) -
     _check_fit("all_gather", outputs, tensor)
 
     def write(rows: list[Tensor | None]) -> None:
-        # The own row is the input itself, which may be a part of any output.
-        for rank in sorted(range(len(rows)), key=lambda rank: rank != group.rank()):
-            write_tensor(outputs[rank], rows[rank])
+        for output, row in zip(outputs, rows, strict=True):
+            write_tensor(output, row)
 
     return _gather(group, tensor, write)
 
@@ -282,13 +284,24 @@ def _broadcast(
     return Step(group.call(spec, tensor if root == group.rank() else None), write_row)
 
 
-def _all_to_all(group: Operations, outputs: Sequence[Tensor], inputs: Sequence[Tensor]) -> Step:
+def _all_to_all(
+    group: Operations, outputs: Sequence[Tensor], inputs: Sequence[Tensor], opts: Any
+) -> Step:
     _check_count("all_to_all", outputs, group.size())
     group.guards.check_caller(outputs[0])
     _check_count("all_to_all", inputs, group.size())
     _check_fit("all_to_all", [outputs[group.rank()]], inputs[group.rank()])
-    what, sent = f"all_to_all of {inputs[0].dtype}", dict(enumerate(map(_movable, inputs)))
+    what, sent = (
+        f"all_to_all of {inputs[0].dtype}",
+        {rank: _sent(x, opts) for rank, x in enumerate(inputs)},
+    )
     return group.transfers.exchange(what, dict(enumerate(outputs)), sent)
+
+
+def _sent(tensor: Tensor, opts: Any) -> Tensor:
+    """Return what to transfer. A caller that does not wait may go on to overwrite its tensor."""
+    flat = arithmetic.flatten_to_cpu(_movable(tensor))
+    return pooled_cat([flat]) if getattr(opts, "asyncOp", True) else flat
 
 
 def _describe(tensor: Tensor) -> str:

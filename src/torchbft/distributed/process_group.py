@@ -46,6 +46,7 @@ from torchbft.distributed.allreduce.machine import SLOWEST_BYTES_PER_SECOND
 from torchbft.distributed.allreduce.messages import FAREWELL, SLICED, CallSpec
 from torchbft.distributed.allreduce.peer import CollectiveTimeouts
 from torchbft.distributed.allreduce.state import RankGroup
+from torchbft.distributed.allreduce.unanimous.route import route_of
 from torchbft.distributed.callers import caller_stacklevel
 from torchbft.distributed.collective_calls import GroupOptions as GroupOptions
 from torchbft.distributed.collective_calls import Mode, exclusion_note
@@ -60,7 +61,7 @@ from torchbft.distributed.reductions import (
 from torchbft.distributed.reductions import Reductions, op_name
 from torchbft.distributed.reductions import UnprotectedSumWarning as UnprotectedSumWarning
 from torchbft.distributed.transfers import Transfers
-from torchbft.distributed.work import as_output, write_tensor
+from torchbft.distributed.work import as_output, never_compiled, write_tensor
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.metering import Meter, Plane
 from torchbft.primitives.digests import sha256
@@ -68,6 +69,7 @@ from torchbft.primitives.errors import HaltError, MisuseError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
+from torchbft.tensors.workspace import pooled_cat
 
 NAME = "torchbft"
 PHASE_SECONDS = 30.0
@@ -91,6 +93,7 @@ class _LoopThread:
         return asyncio.run_coroutine_threadsafe(work, self.loop)
 
 
+@never_compiled
 class ProcessGroupBFT(Operations):
     """A process group whose ranks do not trust each other.
 
@@ -124,7 +127,7 @@ class ProcessGroupBFT(Operations):
         self.pace, self._store = pace, store
         self._lock = threading.Lock()
         self._thread = _LoopThread()
-        self._names = [PeerId(f"rank-{number:03d}") for number in range(size)]
+        self._names = tuple(PeerId(f"rank-{number:03d}") for number in range(size))
         self._warned: set[str] = set()
         self.outliers: set[PeerId] = set()
         try:
@@ -204,6 +207,9 @@ class ProcessGroupBFT(Operations):
         arithmetic.check_spec(spec, self._size)
         vector = None if tensor is None else arithmetic.flatten_to_cpu(tensor)
         output = None if into is None else vector if into is tensor else into.detach().view(-1)
+        route = route_of(spec, self._names)
+        if vector is not None and not (route.is_sliced if route else spec.mode in SLICED):
+            vector = pooled_cat([vector])  # it outlives the call, as a row or to be served
         seconds = timeout.total_seconds() if timeout else self.pace.arrival
         future: ThreadFuture[CallResult] = ThreadFuture()
         resolve = partial(self._resolve, future, spec, warn, may_overflow)

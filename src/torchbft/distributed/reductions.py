@@ -156,7 +156,7 @@ class Reductions:
                 self._warn_of_rare("find_unused_parameters found a gradient")
             write_tensor(used, counts)
 
-        flat = arithmetic.flatten_to_cpu(used).clone()
+        flat = arithmetic.flatten_to_cpu(used)
         return Step(self._group.call(self._group.spec("all_gather", "gather", flat), flat), write)
 
     def _drops_outliers(self, mode: str) -> bool:

@@ -18,7 +18,7 @@ from torchbft.distributed.allreduce.messages import BARRIER
 from torchbft.distributed.collective_calls import CollectiveCalls
 from torchbft.distributed.host import CallResult
 from torchbft.distributed.mailbox import Mailbox
-from torchbft.distributed.work import Step, Work, write_tensor
+from torchbft.distributed.work import Step, Work, never_compiled, write_tensor
 from torchbft.primitives.digests import Buffer
 from torchbft.primitives.errors import HaltError, PreconditionError
 
@@ -33,6 +33,7 @@ class _Exchange(NamedTuple):
     seconds: float
 
 
+@never_compiled
 class _TransferWork(Work):
     """A send or receive. Its timeout starts with ``wait``, so it can be posted long before."""
 

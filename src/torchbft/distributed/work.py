@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -15,11 +16,25 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch._C._dynamo import eval_frame
 from torch.futures import Future
 
 _WRITERS = ThreadPoolExecutor(256, "torchbft-work")
 """Writes results and runs the futures' callbacks. A callback may wait for another collective, as
 PowerSGD's do, so it must not occupy a group's event loop. Threads start only when needed."""
+
+
+def never_compiled[T](cls: type[T]) -> type[T]:
+    """Keep ``torch.compile`` out of a class's methods, which C++ calls from within compiled code.
+
+    ``torch.compiler.disable`` would import the compiler, which takes seconds.
+    """
+    skip = eval_frame._FrameAction.SKIP
+    for method in filter(inspect.isfunction, vars(cls).values()):
+        eval_frame.set_code_exec_strategy(
+            method.__code__, eval_frame._FrameExecStrategy(skip, skip)
+        )
+    return cls
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +45,7 @@ class Step:
     write: Callable[[Any], None] = lambda outcome: None
 
 
+@never_compiled
 class Work(dist.Work):
     """An operation in flight. torch's own future-backed ``Work`` reports a failure as a success.
 
