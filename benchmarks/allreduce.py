@@ -1,4 +1,4 @@
-"""The cost of a Byzantine-tolerant all-reduce relative to gloo, and the effect of attacks.
+"""The cost of each mode of the all-reduce relative to gloo, and the effect of attacks.
 
     python benchmarks/allreduce.py [--ranks 4,8] [--elements 25000000] [--only WAY] [--json]
 
@@ -14,7 +14,7 @@ pools. With ``--json``, the first way's fields are also repeated at the top leve
 - ``compute_overhead``: the additional CPU time of all ranks, relative to gloo.
 - ``congestion``: the TCP congestion control of all sockets.
 
-Two more fields come from a simulation of seven members with two attackers:
+Two more fields come from a simulation of the ledger's path, with two attackers among seven:
 
 - ``liars_named``: whether every detectable attacker was identified within ten calls.
 - ``max_abs_error``: the largest deviation from the mean of the honest tensors, whose elements have
@@ -22,7 +22,7 @@ Two more fields come from a simulation of seven members with two attackers:
 
 ``--attacks`` simulates each attack separately, in every mode to which it applies.
 
-``--members 4,8,16,32 --elements 1000000`` simulates one call without attackers, with a check
+``--members 4,8,16,32 --elements 1000000`` simulates one call on the ledger, with a check
 probability of 0.1, and reports the traffic per member. Payload bytes (sent plus received) are
 exact, in multiples of the tensor's size. Control bytes are what members send over the embedded
 ledger and to each other, in kB. They grow as n², plus 4·n³ bytes of Gram matrices for
@@ -61,12 +61,11 @@ MODES = {
     "commitment": ("commitment", ""),
 }
 WAYS = {
-    "strict, in clear": "strict",
+    "strict": "strict",
     "robust, in clear": "robust",
     "robust, by distance, in clear": "robust, by distance",
     "robust": "robust",
     "strict, by distance": "strict, by distance",  # the default
-    "commitment, in clear": "commitment",
     "commitment": "commitment",
 }
 """The mode of each way. A way is encrypted unless its name says otherwise."""

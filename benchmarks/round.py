@@ -29,7 +29,8 @@ from support.measuring import scratch_directory
 from torchbft.local.attackers import choose_attackers, install_attack
 from torchbft.local.swarm import LocalRun, SwarmPlan, create_local_run, run_swarm
 from torchbft.node.telemetry.recorder import CONSENSUS_PHASES
-from torchbft.report.run_view import PeerView, load_run_view
+from torchbft.report.peer_view import PeerView
+from torchbft.report.run_view import load_run_view
 
 TASK = f"{Path(__file__).parent / 'support' / 'cnn.py'}:Cnn"
 PEERS, WITHHOLDERS = 7, 2

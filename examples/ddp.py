@@ -21,8 +21,8 @@ torch.manual_seed(0)
 images, labels = (torch.tensor(values) for values in load_digits(return_X_y=True))
 images = images.float() / 16
 layers = torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10)
-# The shared seed gives every rank the same weights, so none has to trust a broadcast.
-model = DistributedDataParallel(torch.nn.Sequential(*layers), init_sync=False)
+# The shared seed gives every rank the same weights, so none has to trust rank 0's.
+model = DistributedDataParallel(torch.nn.Sequential(*layers))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
 
 shuffled = torch.randperm(len(images), generator=torch.Generator().manual_seed(1))

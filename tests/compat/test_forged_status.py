@@ -83,6 +83,9 @@ def test_without_blocks_a_lone_status_shows_no_accounts(stored_run):
     (folder / "blocks.log").unlink()
     view = load_run_view(run_dir)
     assert (standings_view(view), accounts_view(view)) == ({}, None)
+    traced = RoundEnded(at=1.0, round=5, void=False)
+    view.peers[folder.name].add(traced)
+    assert "outdated" in {finding.code for finding in health_of(view).findings}
 
 
 def test_standings_from_a_truncated_log_are_marked_as_outdated(stored_run):

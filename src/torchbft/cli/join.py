@@ -30,7 +30,8 @@ from torchbft.primitives.trusted_head import parse_head
 from torchbft.primitives.user_code import user_code_errors
 from torchbft.pytorch.reporting.contribution import describe_contribution
 from torchbft.report.formatting import without_countdown
-from torchbft.report.run_view import PeerView, RunView
+from torchbft.report.peer_view import PeerView
+from torchbft.report.run_view import RunView
 from torchbft.runfile.builtin_tasks import DOWNLOADS
 from torchbft.runfile.runnable import (
     builtin_task,

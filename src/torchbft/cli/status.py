@@ -31,7 +31,8 @@ from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.contributions import contributions
 from torchbft.report.health import health_of
 from torchbft.report.metrics import latest_metrics
-from torchbft.report.run_view import LEDGER, UNSIGNED, PeerView, RunView, load_run_view
+from torchbft.report.peer_view import PeerView
+from torchbft.report.run_view import LEDGER, UNSIGNED, RunView, load_run_view
 from torchbft.report.standings import describe_standings, standings_view
 from torchbft.runfile.runnable import serve_command
 from torchbft.storage.lock import is_in_use

@@ -191,8 +191,8 @@ def _stepping_optimizer(stack: list[FrameType]) -> str:
     if len(inner) == len(stack):
         return ""
     values = stack[len(inner)].f_locals
-    optimizer, *given = (*values["args"], *values["kwargs"].values())
-    closures = [*filter(callable, given)]
+    optimizer, *given = values["args"]
+    closures = [value for value in (*given, *values["kwargs"].values()) if callable(value)]
     if any(_is_call_of(frame, closure) for frame in inner for closure in closures):
         return ""
     return type(optimizer).__name__

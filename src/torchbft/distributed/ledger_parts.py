@@ -10,7 +10,7 @@ from torch import Tensor
 from torchbft.distributed.allreduce import arithmetic
 from torchbft.distributed.allreduce import interface as io
 from torchbft.distributed.allreduce.decisions import num_parts
-from torchbft.distributed.allreduce.messages import SLICED, CallSpec, split_leaves
+from torchbft.distributed.allreduce.messages import CallSpec, split_leaves
 from torchbft.distributed.allreduce.peer import CollectivePeer
 from torchbft.distributed.allreduce.state import CALLS_AT_ONCE
 from torchbft.distributed.allreduce.unanimous.route import SMALL_BYTES

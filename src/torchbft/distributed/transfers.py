@@ -150,8 +150,8 @@ class Transfers:
         (what, tag, seconds), me = exchange, self._group.rank()
         present = self._group.result(await asyncio.wrap_future(barrier))
         if me in present.excluded and lengths:
-            problem = f"this rank was excluded ({present.excluded[me]})"
-            raise HaltError(problem, where=f"torchbft {what}", code="collective-failed")
+            reason = f"this rank was excluded ({present.excluded[me]})"
+            raise HaltError(reason, where=f"torchbft {what}", code="collective-failed")
         others = present.ranks if me in present.ranks else ()
         receives = {
             rank: asyncio.create_task(self._receive(rank, tag, lengths[rank]))

@@ -27,6 +27,11 @@ def outdated_note(view: RunView, verdict: Verdict | None = None) -> str:
     if confirmed(view, lambda status: [status.standings], at_least=2):
         return ""
     state = view.certified_state()
+    is_claimed = any(peer.status and peer.status.standings for peer in view.peers.values())
+    if state is None and is_claimed and view.last_round >= LAG_ROUNDS:
+        return (
+            "the first blocks are missing here, so accounts, standings and convictions are unknown"
+        )
     if state is None or state.current.number + LAG_ROUNDS >= view.last_round:
         return ""
     return (

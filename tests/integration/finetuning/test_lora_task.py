@@ -23,7 +23,8 @@ from torchbft.primitives.telemetry import RoundEnded
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import evaluate
 from torchbft.pytorch.tasks.lora import CONTEXT, DEFAULT_TEXT, LoraFineTuning
-from torchbft.report.run_view import PeerView, RunView
+from torchbft.report.peer_view import PeerView
+from torchbft.report.run_view import RunView
 
 
 @pytest.fixture(scope="module")

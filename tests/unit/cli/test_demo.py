@@ -42,7 +42,8 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Aggregation, Data, RunSpec, dump_run, new_member
 from torchbft.primitives.screening import Screening
 from torchbft.primitives.wire import encode
-from torchbft.report.run_view import PeerView, RunView
+from torchbft.report.peer_view import PeerView
+from torchbft.report.run_view import RunView
 from torchbft.tensors import aggregation
 from torchbft.verify.chain import PbftChain
 from torchbft.verify.findings import Findings, LedgerFault, Problem, Verdict, VerifiedRound

@@ -23,7 +23,8 @@ from torchbft.protocols.round.ledger.state import GenesisConfig
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import build_model, load_task
-from torchbft.report.run_view import PeerView, RunView
+from torchbft.report.peer_view import PeerView
+from torchbft.report.run_view import RunView
 from torchbft.runfile import runnable
 from torchbft.signing.member_entry import with_member
 from torchbft.storage.peer_keys import PeerKeys

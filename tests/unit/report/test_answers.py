@@ -11,7 +11,8 @@ from torchbft.primitives.telemetry import (
 )
 from torchbft.report import answers
 from torchbft.report.html import render
-from torchbft.report.run_view import PeerView, RunView
+from torchbft.report.peer_view import PeerView
+from torchbft.report.run_view import RunView
 from torchbft.report.standings import describe_standings
 from torchbft.report.terminal import round_line
 

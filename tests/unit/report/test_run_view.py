@@ -29,14 +29,8 @@ from torchbft.primitives.telemetry import (
 from torchbft.report import health
 from torchbft.report.accusations import unverified_reports
 from torchbft.report.html import render
-from torchbft.report.run_view import (
-    MatrixCell,
-    PeerView,
-    RunFollower,
-    RunView,
-    load_run_view,
-    round_cells,
-)
+from torchbft.report.peer_view import PeerView
+from torchbft.report.run_view import MatrixCell, RunFollower, RunView, load_run_view, round_cells
 from torchbft.report.standings import standings_view
 from torchbft.verify.findings import VerifiedRound
 
