@@ -7,6 +7,7 @@ Each rank saves {(case, trust): (result, warnings)} in ``DIRECTORY/RANK.pt``. Ea
 import faulthandler
 import os
 import sys
+import tempfile
 import warnings
 from datetime import timedelta
 from unittest.mock import patch
@@ -23,6 +24,8 @@ from torchbft.errors import TorchbftError
 RANKS, GARBAGE = 4, 1e6
 CASES = {}
 rank = int(os.environ.get("RANK", "0"))
+LAUNCHED = {"WORLD_SIZE": str(RANKS), "LOCAL_RANK": str(rank), "LOCAL_WORLD_SIZE": str(RANKS)}
+"""What Accelerate reads from ``torchrun``."""
 
 
 def case(trust=""):
@@ -198,6 +201,46 @@ def pairs_of_ranks():
     group, _ = dist.new_subgroups(2)
     train(model := DistributedDataParallel(network(), process_group=group), 1, faulty=0)
     return largest(model)
+
+
+def train_with_trainer(dataset, miscount=1):
+    """Return the first step's number of tokens, and its largest input."""
+    from transformers import Trainer, TrainingArguments
+
+    class Model(nn.Linear):
+        accepts_loss_kwargs = True
+
+        def forward(self, x, labels, num_items_in_batch):
+            seen.append((int(num_items_in_batch), float(x.abs().max())))
+            return {"loss": super().forward(x).square().sum() / num_items_in_batch}
+
+    seen = []
+    torch.manual_seed(0)
+    with tempfile.TemporaryDirectory() as directory, patch.dict(os.environ, LAUNCHED):
+        arguments = TrainingArguments(directory, 1, max_steps=1, use_cpu=True, save_strategy="no")
+        trainer = Trainer(Model(4, 2), arguments, train_dataset=dataset)
+        gather = trainer.accelerator.gather
+        if rank == 3:
+            trainer.accelerator.gather = lambda x: gather(x * miscount)
+        trainer.train()
+    return seen[0]
+
+
+@case()
+def token_counts():
+    """The ranks have 1 to 4 tokens, and rank 3 multiplies its number."""
+    rows = [{"x": torch.ones(4), "labels": torch.zeros(rank + 1, dtype=torch.long)}] * RANKS
+    return [train_with_trainer(rows, miscount)[0] for miscount in (1, -7, 10**12)]
+
+
+@case("rank-0")
+def dispatched_batches():
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            x = torch.full((4,), GARBAGE if rank == 0 else 1.0)
+            return iter([{"x": x, "labels": torch.zeros(1, dtype=torch.long)}] * 4 * RANKS)
+
+    return train_with_trainer(Stream())[1]
 
 
 def train_compiled(**config):

@@ -6,6 +6,8 @@ import pytest
 import torch
 from faulty_rank_cases import CASES, RANKS
 
+from torchbft.distributed.guards import COUNT_FACTOR
+
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
 
 SOUND = 20.0
@@ -17,7 +19,7 @@ PROTECTED = (
 )
 REJECTED = (
     *("initial_weights", "uneven_join", "fsdp", "zero", "own_optimizer", "pairs_of_ranks"),
-    "compiled_autograd",
+    *("compiled_autograd", "dispatched_batches"),
 )
 
 
@@ -66,3 +68,9 @@ def test_a_rank_with_outvoted_buffers_is_named(saved):
 
     assert (named("buffers"), named("another_ranks_initial_weights")) == (["rank 0"], ["rank 2"])
     assert named("wrapped_again_after_training") == []
+
+
+def test_the_trainers_number_of_tokens_is_exact_unless_a_rank_is_far_off(saved):
+    totals, warnings = saved[HONEST]["token_counts", ""]
+    assert totals == [10, 6, 6 + COUNT_FACTOR * 3]
+    assert [text[:6] for text in warnings if "number of tokens" in text] == ["rank 3"]

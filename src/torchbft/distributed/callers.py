@@ -35,6 +35,8 @@ _CALLS_DDP = (
 )
 """Modules that have DDP's reducer broadcast."""
 _COMPILED_BACKWARD = ("torch._dynamo.compiled_autograd", "torch._functorch._aot_autograd.")
+_ACCELERATE_OPERATIONS, _ACCELERATE_LOADER = "accelerate.utils.operations", "accelerate.data_loader"
+_COUNTS_TOKENS = "_get_num_items_in_batch"
 _OPTIMIZER_STEP = ("torch.optim.optimizer", "wrapper")
 _DISPATCH = (
     "torchbft.distributed.",
@@ -163,6 +165,13 @@ def initial_parameters() -> list[Tensor]:
     return []
 
 
+def is_token_count(tensor: Tensor) -> bool:
+    """Return whether Hugging Face's Trainer gathers this, and will divide the loss by the sum."""
+    if tensor.numel() != 1 or tensor.is_floating_point():
+        return False
+    return any(frame.f_code.co_name == _COUNTS_TOKENS for frame in _senders())
+
+
 def find_unprotected(tensor: Tensor) -> tuple[Trust, str] | None:
     """Return why the code that sends a tensor cannot be protected, if its frames show that."""
     stack = _senders()
@@ -170,6 +179,8 @@ def find_unprotected(tensor: Tensor) -> tuple[Trust, str] | None:
     for start, found in _UNPROTECTED.items() if module.startswith("torch.") else ():
         if module.startswith(start):
             return found
+    if module == _ACCELERATE_OPERATIONS and any(_place(x)[0] == _ACCELERATE_LOADER for x in stack):
+        return Trust.RANK_0, "Accelerate lets rank 0 load the batches of every rank"
     if not tensor.is_floating_point() or tensor.numel() < 2:
         return None
     is_backward = torch._C._current_graph_task_id() >= 0

@@ -35,7 +35,13 @@ OUTLIER_FACTOR = 100.0
 """A rank is named if it is so many times as far from the median as n − f ranks are. The result does
 not depend on it."""
 
+COUNT_FACTOR = 8
+"""A rank's tokens count up to so many times the (f + 1)th largest number. So uneven batches keep
+their exact total, and faulty ranks shrink the loss by less than this."""
+
 _REMEDIES = {
+    Trust.RANK_0: 'pass accelerator_config={"dispatch_batches": False} to TrainingArguments, or'
+    " dispatch_batches=False to DataLoaderConfiguration",
     Trust.SHARDS: "use DistributedDataParallel with the whole model, and ordinary BatchNorm",
     Trust.OPTIMIZER: "use an optimizer that updates all weights at every rank",
     Trust.GRADIENTS: "use DDP's default reducer and hook, without compiled autograd",
@@ -65,6 +71,18 @@ class Guards:
         if self._is_active and not self._faults.f and not is_trusted(Trust.GRADIENTS):
             what = f"gradients are averaged among {self._faults.n} ranks, which tolerate no fault"
             raise refusal(Trust.GRADIENTS, what, "give DDP a group of at least 4 ranks")
+
+    def bound_counts(self, rows: list[Tensor | None]) -> list[Tensor | None]:
+        """Limit the numbers of tokens by which all ranks divide their loss. None is no number."""
+        counts = sorted((int(row) for row in rows if row is not None), reverse=True)
+        most = COUNT_FACTOR * max(counts[self._faults.f], 1)
+        bounded = list(rows)
+        for rank, row in enumerate(rows):
+            if row is not None and not 0 <= int(row) <= most:
+                bounded[rank] = row.clamp(0, most)
+                note = f"rank {rank}'s number of tokens is far from the others', and is limited"
+                self._group.warn_once(UserWarning(note))
+        return bounded
 
     # join()
 

@@ -280,12 +280,16 @@ class CollectiveHost:
 
         self._effects.in_thread(job.function, reply, partial(self._finish, job.call))
 
+    def _withdraw(self, number: int) -> None:
+        self._mesh.withdraw(lambda label: LABEL.unpack(label)[0] == number)
+
     def _fall_back(self, effect: io.FallBack) -> None:
-        self._mesh.withdraw(lambda label: LABEL.unpack(label)[0] == effect.call)
+        self._withdraw(effect.call)
         if (call := self._calls.get(effect.call)) is not None:
             self._parts.begin(effect, call.spec, call.vector_D, len(self._calls))
 
     def _on_agreed(self, agreed: io.CallAgreed) -> None:
+        self._withdraw(agreed.call)  # only a faulty member votes before it has read everything
         if (call := self._calls.get(agreed.call)) is None:
             return
         self._parts.last_unanimous = agreed.call

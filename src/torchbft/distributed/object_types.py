@@ -33,6 +33,8 @@ _RECORD_MODULES = {
 """Their dataclasses, enums and exceptions make up the plans and results of a distributed
 checkpoint, and the shapes that the stages of a pipeline exchange."""
 
+_BATCH_SHAPE = "accelerate.utils.dataclasses.TensorInformation"
+
 _RECORDS = {
     "argparse.Namespace": Namespace,
     "traceback.FrameSummary": FrameSummary,
@@ -140,7 +142,7 @@ def _find_record(name: str) -> Any:
     if module == "builtins" and attribute != "ExceptionGroup":  # which copies any sequence
         cls = vars(builtins).get(attribute)
         return cls if isinstance(cls, type) and issubclass(cls, Exception) else None
-    if module in _RECORD_MODULES and module in sys.modules:
+    if (module in _RECORD_MODULES or name == _BATCH_SHAPE) and module in sys.modules:
         cls = vars(sys.modules[module]).get(attribute)
         if isinstance(cls, type) and cls.__module__ == module:
             is_record = dataclasses.is_dataclass(cls) or issubclass(cls, Enum | BaseException)

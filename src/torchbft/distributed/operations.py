@@ -18,7 +18,7 @@ from torch._C._distributed_c10d import _create_work_from_future
 
 from torchbft.distributed.allreduce import arithmetic
 from torchbft.distributed.allreduce.messages import BARRIER
-from torchbft.distributed.callers import Purpose, find_purpose
+from torchbft.distributed.callers import Purpose, find_purpose, is_token_count
 from torchbft.distributed.collective_calls import CollectiveCalls
 from torchbft.distributed.guards import Guards
 from torchbft.distributed.host import CallResult
@@ -245,7 +245,13 @@ def _gather(
     group.guards.check_caller(tensor)
     sent, names = _movable(tensor), group.members.names
     pending = group.call(group.spec("all_gather", "gather", sent), sent)
-    return Step(pending, lambda outcome: write([outcome.rows.get(name) for name in names]))
+    is_count = is_token_count(tensor)
+
+    def write_rows(outcome: CallResult) -> None:
+        rows = [outcome.rows.get(name) for name in names]
+        write(group.guards.bound_counts(rows) if is_count else rows)
+
+    return Step(pending, write_rows)
 
 
 def _gather_rows(group: Operations, outputs: Sequence[Tensor], tensor: Tensor) -> Step:

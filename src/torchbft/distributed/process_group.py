@@ -209,7 +209,8 @@ class ProcessGroupBFT(Operations):
         output = None if into is None else vector if into is tensor else into.detach().view(-1)
         route = route_of(spec, self._names)
         if vector is not None and not (route.is_sliced if route else spec.mode in SLICED):
-            vector = pooled_cat([vector])  # it outlives the call, as a row or to be served
+            # It outlives the call, as a row or to be served.
+            vector = vector.clone() if route and route.is_small else pooled_cat([vector])
         seconds = timeout.total_seconds() if timeout else self.pace.arrival
         future: ThreadFuture[CallResult] = ThreadFuture()
         resolve = partial(self._resolve, future, spec, warn, may_overflow)

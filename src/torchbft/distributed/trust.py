@@ -14,7 +14,8 @@ class Trust(StrEnum):
     """A value in the comma-separated list of ``TORCHBFT_TRUST``, which all ranks must set alike.
 
     Attributes:
-        RANK_0: Rank 0 chooses DDP's initial weights, its buffers and the layout of its buckets.
+        RANK_0: Rank 0 chooses DDP's initial weights, its buffers, the layout of its buckets, and
+            the batches that Accelerate dispatches.
         JOIN: Under ``join()``, ranks may have unequal numbers of batches.
         SHARDS: Each rank alone computes a part of the model, as with FSDP or DTensor.
         OPTIMIZER: An optimizer sends weights or updates to other ranks.

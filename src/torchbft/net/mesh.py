@@ -36,6 +36,9 @@ from torchbft.tensors.workspace import pooled_bytes
 RECORD_BYTES = 1 << 20
 """Shorter records cost more turns of the event loop, and longer ones leave the cache."""
 
+BACKLOG_BYTES = 1 << 28
+"""A link is closed if its member leaves so many bytes of short messages unread."""
+
 DISCARD_RATE, DISCARD_BURST = 500.0, 10_000.0
 """Unwanted records from one member. The burst covers those of calls that were given up."""
 
@@ -101,10 +104,14 @@ class _MeshLink(MeteredLink):
         if self._short:
             self.write(b"".join(self._short))
             self._short.clear()
+            if self.is_open and self.transport.get_write_buffer_size() > BACKLOG_BYTES:
+                self.abort("it does not read")
 
     def withdraw(self, is_obsolete: Callable[[bytes], bool]) -> None:
         """Send no more of the long messages with these labels."""
-        if self._long and is_obsolete(self._long[0][0]):
+        if not self._long:
+            return
+        if is_obsolete(self._long[0][0]):
             self._sent_bytes = 0
         self._long = deque(message for message in self._long if not is_obsolete(message[0]))
 

@@ -86,6 +86,8 @@ async def connect_directly(host: str, port: int, congestion: str = BBR) -> socke
         found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (UnicodeError, OverflowError) as error:
         raise socket.gaierror(f"malformed address: {error}") from None
+    except RuntimeError as error:  # Python is exiting, and has stopped the resolver's threads
+        raise socket.gaierror(str(error)) from None
     attempts = [partial(_connect, info[0], info[4], congestion) for info in found]
     try:
         return (await first_connected(attempts))[1]

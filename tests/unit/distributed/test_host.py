@@ -289,3 +289,36 @@ def test_a_message_that_nobody_expects_takes_no_memory() -> None:
     sum_on_sockets("unfiltered", disturb)
     assert lengths
     assert 2 * mesh.RECORD_BYTES + 1 not in lengths
+
+
+def test_a_member_that_votes_without_reading_takes_no_memory(monkeypatch: Any) -> None:
+    monkeypatch.setattr(mesh, "BACKLOG_BYTES", 8 * mesh.RECORD_BYTES)
+    root, deaf = NAMES[0], NAMES[3]
+    one = CallSpec("broadcast", "commitment", "gather", "float32", (LONG,), "", root)
+
+    async def run() -> None:
+        async with AsyncExitStack() as stack:
+            hosts = await start_hosts(stack)
+            attacker, link = hosts[deaf]._mesh, hosts[root]._mesh._links[deaf]
+            deliver = attacker.deliver
+
+            def copy_as_root(sender: PeerId, label: bytes, data: Any) -> None:
+                number, tag, hop, _ = LABEL.unpack(label)
+                deliver(sender, label, data)
+                if hop == Hop.VOTE:
+                    deliver(root, LABEL.pack(number, tag, Hop.INPUT, 0), bytearray(4 * LONG))
+                deliver(root, label, data)
+
+            attacker.deliver = copy_as_root
+            attacker._links[root].transport.pause_reading()
+            for number in (1, 2, 3):
+                given = {root: torch.zeros(LONG)}
+                await asyncio.gather(*(call_of(hosts[x], number, one, given.get(x)) for x in NAMES))
+            assert not hosts[root]._machine.state.calls
+            assert link.is_open
+            assert not link._long
+            hosts[root]._mesh.send([(deaf, bytes(LABEL.size), bytes(mesh.RECORD_BYTES))] * 9)
+            assert not link.is_open
+            await asyncio.gather(*(host.close(0) for host in hosts.values()))
+
+    asyncio.run(run())

@@ -114,6 +114,8 @@ def flatten_to_cpu(tensor: Tensor) -> Tensor:
     if tensor.layout != torch.strided:
         what = f"this operation does not support {tensor.layout} tensors"
         raise PreconditionError(what, where="torchbft", code="unsupported-operation")
+    if tensor.is_cpu and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg()):
+        return tensor.detach().view(-1)  # a small call spends much of its time in such operators
     return tensor.detach().to("cpu").resolve_conj().resolve_neg().contiguous().reshape(-1)
 
 
@@ -132,10 +134,9 @@ def as_bytes(vector: Tensor) -> memoryview:
 def tensor_from_bytes(data: Buffer, spec: CallSpec) -> Tensor:
     """Return a flat tensor over the bytes. They are copied only if they are read-only."""
     dtype = DTYPES[spec.dtype]
-    if not memoryview(data).nbytes:
+    if not (view := memoryview(data)).nbytes:
         return torch.empty(0, dtype=dtype)
-    writable = data if not memoryview(data).readonly else bytearray(data)
-    return torch.frombuffer(writable, dtype=dtype)
+    return torch.frombuffer(bytearray(data) if view.readonly else data, dtype=dtype)
 
 
 def part_digest(group: bytes, call: int, part: int, data: Buffer) -> bytes:
@@ -189,15 +190,17 @@ def combine(
     """
     result_B = pooled_empty(len(rows[0]), rows[0]) if out_B is None else out_B
     wide = _accumulator(result_B.dtype, spec.op)
-    for span in spans(len(result_B), COLUMNS):
-        block = rows[0][span].to(wide, copy=wide != result_B.dtype)
-        total = block if wide != result_B.dtype else result_B[span].copy_(block)
-        for row in rows[1:]:
-            _ACCUMULATE[spec.op](total, row[span].to(wide), out=total)
-        _scale(spec.op, total, len(rows), members)
-        if wide != result_B.dtype:
-            result_B[span].copy_(total)
-    return result_B
+    if len(result_B) > COLUMNS:
+        for span in spans(len(result_B), COLUMNS):
+            combine(spec, [row[span] for row in rows], members, result_B[span])
+        return result_B
+    is_widened = wide != result_B.dtype
+    first, *others = [row.to(wide) for row in rows] if is_widened else rows
+    total = first if is_widened else result_B.copy_(first)
+    for row in others:
+        _ACCUMULATE[spec.op](total, row, out=total)
+    _scale(spec.op, total, len(rows), members)
+    return result_B.copy_(total) if is_widened else result_B
 
 
 def combine_whole(

@@ -285,8 +285,9 @@ class LocalCall:
     def _resend(self) -> list[Effect]:
         """Submit the transactions that are due, and drop those that are final or obsolete."""
         effects: list[Effect] = []
+        is_ahead = self._member.state.is_ahead(self._number)  # a full quota rejects only for now
         for tx, due in list(self._resend_at.items()):
-            if self._member.application.tx_error(tx) is not None:
+            if not is_ahead and self._member.application.tx_error(tx) is not None:
                 del self._resend_at[tx]
             elif due <= self._member.now:
                 self._resend_at[tx] = self._member.now + RESEND_SECONDS

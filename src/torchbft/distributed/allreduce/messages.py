@@ -95,7 +95,7 @@ class CallSpec(Wire, frozen=True):
         if self.is_farewell:
             return "leaving the group"
         text = f"{self.collective} {self.op} of {self.dtype} {tuple(self.shape)}, {self.mode}"
-        return f"{text}, {self.rule}" if self.rule else text
+        return ", ".join(filter(None, (text, self.rule, self.root and f"from {self.root}")))
 
 
 BARRIER = CallSpec("barrier", "commitment", "gather", "uint8", ())

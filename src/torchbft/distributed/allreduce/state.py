@@ -230,7 +230,11 @@ class GroupState:
 
     def is_tracked(self, number: int) -> bool:
         """Return whether a call is neither too old nor far ahead of the ledger."""
-        return self.oldest <= number <= self.newest + CALLS_AHEAD
+        return number >= self.oldest and not self.is_ahead(number)
+
+    def is_ahead(self, number: int) -> bool:
+        """Return whether a call is far ahead of the ledger."""
+        return number > self.newest + CALLS_AHEAD
 
     def accepts(self, author: PeerId, number: int) -> bool:
         """Return whether a member may submit statements for a call.

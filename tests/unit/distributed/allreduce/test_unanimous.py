@@ -10,12 +10,16 @@ from simulations.collective_cluster import TIMEOUTS, CollectiveCluster
 
 from collective_calls import added, agree, tensors
 from thinning import seeds
+from torchbft.distributed.allreduce import messages as m
 from torchbft.distributed.allreduce.availability import ABSENT, LEFT, NOT_FINITE, RECOMMITTED
-from torchbft.distributed.allreduce.interface import Delivered, LinksChanged
+from torchbft.distributed.allreduce.interface import Delivered, LinksChanged, Transmit
 from torchbft.distributed.allreduce.messages import BARRIER, FAREWELL, CallSpec
+from torchbft.distributed.allreduce.peer import TRANSACTION
 from torchbft.distributed.allreduce.state import CALLS_AHEAD, CALLS_KEPT
 from torchbft.distributed.allreduce.unanimous import exchange, machine, reports, route
 from torchbft.distributed.collective_calls import RULE
+from torchbft.primitives.effects import Received
+from torchbft.primitives.wire import WIRE_VERSION, encode
 from torchbft.sim.runtime.network import NetworkConditions
 
 SMALL, LARGE = 10, 1001
@@ -231,6 +235,73 @@ def test_the_ledger_catches_up_after_many_unanimous_calls():
     for number in numbers:
         assert group.run(number)
         assert group.hosts["peer-00"].decided[number].excluded == {"peer-03": ABSENT}
+
+
+def send_item(group, author, to, number):
+    body = encode(m.CallCommitment(BARRIER, bytes(32)))
+    item = m.CallItem(WIRE_VERSION, group.group.id, number, author, 0, body)
+    group.cluster.feed(to, Received(author, TRANSACTION + m.sign(item, group.keys[author])), 0.01)
+
+
+def test_a_leader_that_fills_a_members_quota_does_not_exclude_it():
+    last, victim = 200, "peer-03"
+
+    class Leader(attacks.Tamperer):
+        def __init__(self, *arguments):
+            super().__init__(*arguments)
+            application = self.machine.application
+            prepare = application.prepare_proposal
+
+            def is_chosen(height, statement):
+                return height > 1 or (statement.author == victim and statement.call <= last)
+
+            application.prepare_proposal = lambda height, txs, size: prepare(
+                height, [tx for tx in txs if is_chosen(height, m.parse(tx)[0])], size
+            )
+
+        def sends(self, to, hop, data):
+            return None if last in group.hosts[victim].decided else data
+
+    group = create(attackers={1: Leader}, timeouts=replace(TIMEOUTS, arrival=100.0))
+    for number in range(1, last + 1):
+        play(group, BARRIER, number)
+    group.call(last + 1, BARRIER, dict.fromkeys(group.names))
+    for number in range(last, last - CALLS_AHEAD, -1):
+        send_item(group, "peer-01", victim, number)
+    misfit = Delivered("peer-01", route.LABEL.pack(last + 1, bytes(16), 0, 0), b"")
+    group.cluster.feed(victim, misfit, 0.02)
+    assert group.run(last + 1, seconds=200)
+    assert victim in agree(group, last + 1)
+
+
+def test_an_item_for_a_distant_call_does_not_close_the_path():
+    group = create()
+    for name in group.names:
+        send_item(group, "peer-01", name, 2**40)
+    group.cluster.run(5)
+    assert 2**40 in state_of(group).calls
+    play(group, BARRIER)
+    assert returned(group) == [*group.names]
+
+
+def test_votes_that_are_released_one_by_one_delay_all_calls_only_once():
+    wait, numbers = TIMEOUTS.timeout / 4, range(1, 17)
+
+    class Dripper(attacks.Tamperer):
+        def on_effect(self, effect):
+            if not isinstance(effect, Transmit):
+                return [effect]
+            for to, label, data in effect.messages:
+                number, _, hop, _ = route.LABEL.unpack(label)
+                delay = 0.9 * wait * number * (hop == route.Hop.VOTE)
+                group.cluster.feed(to, Delivered(self.me, label, data), delay)
+            return []
+
+    group = create(attackers={1: Dripper})
+    for number in numbers:
+        group.call(number, BARRIER, dict.fromkeys(group.names))
+    assert all(group.run(number) for number in numbers)
+    assert [number for number in numbers if returned(group, number)] == [1]
 
 
 @pytest.mark.parametrize("is_away", [False, True])

@@ -29,8 +29,9 @@ Safety:
 Timing:
     A member falls back after half the time that it would wait for another to make the call. That
     time counts towards the commit window, so an absent member costs one timeout in all. Once all
-    have made the call, the limit is a quarter of a window plus the transfer time. After a fallback,
-    the ledger pauses this path for twice as many calls each time.
+    have made the call, the limit is a quarter of a window plus the transfer time. It waits as long
+    after its vote, however many calls are in flight, which bounds how far it can be left behind.
+    After a fallback, the ledger pauses this path for twice as many calls each time.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ class _Running:
     steps: Waiting[None]
     began_at: float
     heard: set[int] = field(default_factory=set)
+    voted_at: float | None = None
 
 
 class UnanimousMachine:
@@ -115,6 +117,8 @@ class UnanimousMachine:
 
     def contest(self, number: int) -> list[Effect]:
         """Follow a member that has taken a call to the ledger, with that call and earlier ones."""
+        if number > self._latest + CALLS_AHEAD:
+            return []  # it would close this path for good
         self._contested = max(self._contested, number)
         effects = self._fall_back() if min(self._running, default=number + 1) <= number else []
         if (returned := self._returned.pop(number, None)) is not None:
@@ -169,7 +173,7 @@ class UnanimousMachine:
         return True
 
     def _advance(self, running: _Running, now: float) -> list[Effect]:
-        exchange, had_voted = running.exchange, running.exchange.vote is not None
+        exchange = running.exchange
         try:
             has_returned = next(running.steps, True)
         except Dissent:
@@ -183,7 +187,11 @@ class UnanimousMachine:
             del self._running[number]
             self._returned[number] = exchange.route.spec, exchange.vote
             effects.append(io.CallAgreed(number, [data for _, data in exchange.parts]))
-        if is_oldest and (has_returned or (exchange.vote is not None and not had_voted)):
+        elif running.voted_at is None and exchange.vote is not None:
+            running.voted_at = now
+        else:
+            return effects
+        if is_oldest:
             self._restart_timer(now)
         return effects
 
@@ -194,10 +202,10 @@ class UnanimousMachine:
         exchange = oldest.exchange
         if len(oldest.heard) < len(self._indices):
             self._limit = oldest.began_at + (exchange.start.seconds or self._timeout) / 2
-        elif exchange.vote is None:
+        elif oldest.voted_at is None:
             self._limit = now + self._timeout / 4 + transfer_seconds(exchange.route.size)
         else:  # Others may have returned, and must not time this member out of their next call.
-            self._limit = now + self._timeout / 4
+            self._limit = max(now, oldest.voted_at + self._timeout / 4)
 
     def _fall_back(self) -> list[Effect]:
         """Leave all running calls to the ledger. It would pause this path for the later ones."""
