@@ -44,15 +44,15 @@ from torchbft.distributed.process_group import GroupOptions
 from torchbft.primitives.keys import SigningKey
 
 TURNS, WARM_UP = 5, 1
-BYTES_PER_TURN, MOST_CALLS = 4e6, 100
+BYTES_PER_TURN, MOST_CALLS = 4e6, 40
 """A turn repeats a small call, so that it lasts long enough to be timed."""
 BATCH = 32
 
 Call = Callable[[], object]
 
 
-def operation(name: str, size: int, group: Any) -> Call:
-    """Return a function that makes one call."""
+def operation(name: str, size: int, group: Any) -> tuple[Call, Call]:
+    """Return a function that makes one call, and one that makes the ranks' tensors differ again."""
     rank, ranks = group.rank(), group.size()
     is_split = name in ("all_gather", "reduce_scatter", "gather", "scatter", "all_to_all")
     count = max(size // 4 // ranks, 1) * ranks if is_split else size // 4
@@ -79,7 +79,7 @@ def operation(name: str, size: int, group: Any) -> Call:
         "send": send_and_recv,
         "barrier": partial(dist.barrier, group),
     }
-    return calls[name]
+    return calls[name], partial(whole.copy_, whole.clone())
 
 
 OPERATIONS = (
@@ -88,8 +88,8 @@ OPERATIONS = (
 )
 
 
-def ddp_step(pixels: int, group: Any) -> Call:
-    """Return a function that takes one training step."""
+def ddp_step(pixels: int, group: Any) -> tuple[Call, Call]:
+    """Return a function that takes one training step, and one that prepares it."""
     from transformers import ResNetConfig, ResNetForImageClassification
 
     torch.manual_seed(0)
@@ -101,11 +101,10 @@ def ddp_step(pixels: int, group: Any) -> Call:
     images, labels = torch.randn(BATCH, 3, pixels, pixels), torch.randint(1000, (BATCH,))
 
     def step() -> None:
-        optimizer.zero_grad()
         cross_entropy(model(images).logits, labels).backward()
         optimizer.step()
 
-    return step
+    return step, optimizer.zero_grad
 
 
 def vote_wrongly() -> None:
@@ -153,15 +152,19 @@ def rank_main(
     return rows
 
 
-def take_turns(calls: dict[str, Call], repeats: int) -> dict[str, list[tuple[float, float]]]:
+def take_turns(
+    calls: dict[str, tuple[Call, Call]], repeats: int
+) -> dict[str, list[tuple[float, float]]]:
     """Return the wall and CPU seconds per call, for each turn of each backend."""
     found: dict[str, list[tuple[float, float]]] = {"gloo": [], "ours": []}
     for _ in range(WARM_UP + TURNS):
         for backend, samples in found.items():
+            call, prepare = calls.get(backend, (tuple, tuple))  # a crashed rank does nothing
+            prepare()
             dist.barrier()
             wall, cpu = time.perf_counter(), time.process_time()
-            for _ in range(repeats if backend in calls else 0):
-                calls[backend]()
+            for _ in range(repeats):
+                call()
             elapsed = time.perf_counter() - wall, time.process_time() - cpu
             samples.append((elapsed[0] / repeats, elapsed[1] / repeats))
     return {backend: samples[WARM_UP:] for backend, samples in found.items()}
