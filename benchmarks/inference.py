@@ -1,10 +1,11 @@
 """The cost of verified tensor-parallel inference, and the effect of attacks on it.
 
-    python benchmarks/inference.py [--model NAME] [--peers 4] [--json]
+    python benchmarks/inference.py [--model NAME] [--draft NAME] [--peers 4] [--json]
     python benchmarks/inference.py --tokens 32,128 [--peers 7] [--sentences 8] [--json]
 
 The first form measures a language model, by default SmolLM2-135M: the weights that a rank holds,
 the cost of checks, and ``torchbft serve`` in both modes and under load, beside one plain process.
+``--draft`` serves it with ``--shards-only`` and that drafter.
 
 The second runs an encoder on single-threaded processes on loopback, without attackers, in three
 ways: checked, unchecked, and unchecked over gloo. ``compute_overhead`` (CPU time of all processes)
@@ -54,11 +55,8 @@ from torch import Tensor, nn
 from torchbft.attacks.parts import PARTS, one_ulp
 from torchbft.distributed.process_group import ProcessGroupBFT
 from torchbft.inference.models import TextEncoder, embed
-from torchbft.inference.tensor_parallel.module import (
-    GroupPeers,
-    TensorParallelRank,
-    parallelize,
-)
+from torchbft.inference.tensor_parallel.module import GroupPeers, TensorParallelRank
+from torchbft.inference.tensor_parallel.parallel import parallelize
 from torchbft.inference.tensor_parallel.thread_group import NamedTensors, Tamper, ThreadGroup
 from torchbft.inference.verification.freivalds import DETECTED, FloatWeight
 from torchbft.pytorch.tasks.kjv import CONTEXT, GPT, HEADS
@@ -311,7 +309,8 @@ def main() -> int:
     """Run the benchmark and return the exit code."""
     parser = argument_parser(__doc__)
     parser.add_argument("--peers", type=int, default=0)
-    parser.add_argument("--model", default="", help="hub name or directory of a chat model")
+    parser.add_argument("--model", default="", help="hub name or directory of a language model")
+    parser.add_argument("--draft", default="", help="a smaller one with the same tokenizer")
     parser.add_argument("--sentences", type=int, default=8)
     parser.add_argument("--tokens", default="", help="lengths of the encoder's inputs")
     parser.add_argument("--attacks", action="store_true")
@@ -326,7 +325,7 @@ def main() -> int:
     if not (options.detection or options.attacks or options.tokens):
         from parts.inference.serving import MODEL, measure
 
-        measured = measure(options.model or MODEL, options.peers or 4)
+        measured = measure(options.model or MODEL, options.peers or 4, options.draft)
         print(json.dumps(host.report() | measured, indent=None if options.json else 2))
         return 0
     if options.detection:

@@ -5,7 +5,8 @@
 
 The first form sends the same chat requests to four ranks, with a receipt and with a vote, and to
 ``generate`` in this process, in turns. It reports the CPU time of all ranks as a ratio to that of
-``generate``, and how many tokens the receipts list as ties.
+``generate``, and how many tokens the receipts list as ties. Eight clients at once are compared with
+one batched ``generate``.
 
 The second runs lm-evaluation-harness on generated sums, against the server and against its own
 transformers backend. It needs ``pip install 'lm-eval[api]'``.
@@ -17,12 +18,14 @@ import json
 import random
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 import transformers
-from parts.inference.serving import MODEL, TOKENS, cpu_seconds, running_server
+from parts.inference.serving import MODEL, cpu_seconds, running_server
 from support.arguments import argument_parser
 from support.host import Host
 from support.measuring import scratch_directory
@@ -30,6 +33,7 @@ from support.measuring import scratch_directory
 import torchbft
 from torchbft.primitives.console import print_status
 
+TOKENS, CLIENTS = 48, 8
 TOPICS = ("the sky is blue", "ice floats", "bread rises", "leaves fall", "prices go up")
 QUESTIONS = [f"Explain why {topic}." for topic in TOPICS]
 CASES = {
@@ -81,7 +85,26 @@ def costs(name: str, dtype: str) -> dict[str, Any]:
             results[case] = {
                 way: round(seconds[way] / seconds["plain"], 2) for way in WAYS
             } | counts
-    return results
+        print_status(f"measuring: {CLIENTS} clients")
+        return results | {f"{CLIENTS} clients": concurrent_costs(client, server, name, model)}
+
+
+def concurrent_costs(client: Any, server: Any, name: str, model: Any) -> dict[str, float]:
+    """Return each way's CPU time for simultaneous requests, over that of ``generate``."""
+    tokenizer = transformers.AutoTokenizer.from_pretrained(name, padding_side="left")
+    chats = [[{"role": "user", "content": text}] for text in (2 * QUESTIONS)[:CLIENTS]]
+    options = {"add_generation_prompt": True, "padding": True, "return_tensors": "pt"}
+    prompts, before = tokenizer.apply_chat_template(chats, **options), time.process_time()
+    model.generate(**prompts, max_new_tokens=TOKENS, do_sample=False)
+    plain, ratios = time.process_time() - before, {}
+    create = partial(client.chat.completions.create, model=name, max_tokens=TOKENS)
+    for way, extra in WAYS.items():
+        before = cpu_seconds(server)
+        with ThreadPoolExecutor(CLIENTS) as pool:
+            for answer in [pool.submit(create, messages=x, extra_body=extra) for x in chats]:
+                answer.result()
+        ratios[way] = round((cpu_seconds(server) - before) / plain, 2)
+    return ratios
 
 
 def sum_tasks(directory: Path) -> list[dict[str, Any]]:

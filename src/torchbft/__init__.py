@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from torchbft.distributed.process_group import all_reduce
     from torchbft.inference.receipts.client import verify_receipt
     from torchbft.inference.redundant import vote, vote_among_ranks
-    from torchbft.inference.tensor_parallel.module import parallelize
+    from torchbft.inference.tensor_parallel.parallel import parallelize
     from torchbft.primitives.errors import ReceiptError
     from torchbft.pytorch.classes.prior import ClassPrior
     from torchbft.pytorch.joining.start_state import save_weights
@@ -55,7 +55,7 @@ _LAZY = {
     "ClassPrior": "pytorch.classes.prior",
     "is_judging": "pytorch.judging",
     "join": "pytorch.session",
-    "parallelize": "inference.tensor_parallel.module",
+    "parallelize": "inference.tensor_parallel.parallel",
     "ReceiptError": "primitives.errors",
     "robust_hook": "distributed.comm_hook",
     "RunOver": "pytorch.links.base",

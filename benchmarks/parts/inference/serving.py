@@ -28,13 +28,13 @@ from support.measuring import run_ranks, scratch_directory
 
 from torchbft.inference.checkpoint import load_model, locate
 from torchbft.inference.tensor_parallel import kv_cache
-from torchbft.inference.tensor_parallel.module import parallelize
+from torchbft.inference.tensor_parallel.parallel import parallelize
 from torchbft.inference.tensor_parallel.sharding import StoredLinear
 from torchbft.primitives.faults import FaultModel
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MESSAGES = [{"role": "user", "content": "Explain why the sky is blue."}]
-STEPS, SHARDED_TOKENS, TOKENS = 15, 24, 48
+STEPS, TOKENS = 15, 128
 CLIENTS, CLIENT_TOKENS = 100, 2
 
 
@@ -95,10 +95,12 @@ def plain(folder: Path, prompt: list[int]) -> tuple[dict[str, float], list[int]]
     return _speed(len(tokens), time.perf_counter() - wall, time.process_time() - cpu), tokens
 
 
-def _requests(client: Any, server: psutil.Process, decode: Any) -> dict[str, Any]:
-    def chat(redundancy: int, tokens: int) -> Any:
+def _requests(
+    client: Any, server: psutil.Process, prompt: list[int], text: str, votes: bool
+) -> dict[str, Any]:
+    def complete(redundancy: int, tokens: int) -> Any:
         options = {"max_tokens": tokens, "extra_body": {"redundancy": redundancy}}
-        return client.chat.completions.create(model=model, messages=MESSAGES, **options)
+        return client.completions.create(model=model, prompt=prompt, **options)
 
     def outcome(_: int) -> str:
         try:
@@ -108,15 +110,16 @@ def _requests(client: Any, server: psutil.Process, decode: Any) -> dict[str, Any
         return "200"
 
     model, results = client.models.list().data[0].id, {}
-    full = 2 * chat(0, 1).assurance["f"] + 1
+    full = 2 * complete(0, 1).assurance["f"] + 1
     processes = [server, *server.children(recursive=True)]
-    ways = {"tensor_parallel": (0, SHARDED_TOKENS), "redundant": (full, TOKENS)}
-    for way, (redundancy, tokens) in ways.items():
+    for way, redundancy in (
+        {"tensor_parallel": 0} | ({"redundant": full} if votes else {})
+    ).items():
         wall, cpu = time.perf_counter(), cpu_seconds(server)
-        answer = chat(redundancy, tokens)
+        answer = complete(redundancy, TOKENS)
         used = answer.usage.completion_tokens
         results[way] = _speed(used, time.perf_counter() - wall, cpu_seconds(server) - cpu)
-        results[way]["equals_plain"] = answer.choices[0].message.content == decode(tokens)
+        results[way]["equals_plain"] = answer.choices[0].text == text
         results[way]["outliers"] = answer.excluded
         memory = [process.memory_info() for process in processes]
         private = max(each.rss - getattr(each, "shared", 0) for each in memory)
@@ -129,23 +132,23 @@ def _requests(client: Any, server: psutil.Process, decode: Any) -> dict[str, Any
     return results | {"concurrent_clients": {"statuses": statuses, **speed}}
 
 
-def measure(name: str, peers: int) -> dict[str, Any]:
-    """Run all measurements on a model with a chat template."""
+def measure(name: str, peers: int, draft: str) -> dict[str, Any]:
+    """Run all measurements. With a smaller model to ``draft``, no rank holds the whole one."""
     transformers.utils.logging.disable_progress_bar()
     tokenizer = transformers.AutoTokenizer.from_pretrained(
         folder := locate(name), trust_remote_code=False
     )
-    prompt = tokenizer.apply_chat_template(MESSAGES, add_generation_prompt=True)["input_ids"]
+    prompt = tokenizer(MESSAGES[0]["content"])["input_ids"]
+    if tokenizer.chat_template:
+        prompt = tokenizer.apply_chat_template(MESSAGES, add_generation_prompt=True)["input_ids"]
     load_model(folder)  # imports the model's code once, before the ranks fork
     results = {"model": name, "peers": peers, "prompt_tokens": len(prompt)}
     results |= sharding_costs(folder, peers, prompt)
     results["plain"], tokens = plain(folder, prompt)
-
-    def decode(count: int) -> str:
-        return tokenizer.decode(tokens[:count], skip_special_tokens=True)
-
-    with running_server(name, "--peers", str(peers)) as (client, server, _):
-        return results | _requests(client, server, decode)
+    text = tokenizer.decode(tokens, skip_special_tokens=True, clean_up_tokenization_spaces=False)
+    options = ("--shards-only", "--draft", draft) if draft else ()
+    with running_server(name, "--peers", str(peers), *options) as (client, server, _):
+        return results | _requests(client, server, prompt, text, not draft)
 
 
 @contextmanager

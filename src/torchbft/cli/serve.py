@@ -34,7 +34,7 @@ NO_SECRET = bytes(32)
 
 
 class ServingDtype(StrEnum):
-    """The dtype that the ranks compute in."""
+    """The dtype of the weights in memory."""
 
     FLOAT32 = "float32"
     BFLOAT16 = "bfloat16"
@@ -96,11 +96,19 @@ def serve(
         typer.Option(help="Directory for the server's files. Default: that of --run, or this."),
     ] = None,
     dtype: Annotated[
-        ServingDtype, typer.Option(help="Dtype to compute in. All but float32 need --redundancy.")
+        ServingDtype,
+        typer.Option(help="Dtype of the weights and of votes. All but float32 need --redundancy."),
     ] = ServingDtype.FLOAT32,
     device: Annotated[
         str, typer.Option(help="Device to compute on, as in cuda:0. All but cpu need --redundancy.")
     ] = "cpu",
+    draft: Annotated[
+        str,
+        typer.Option(
+            help="Smaller model with the same tokenizer, with which rank 0 drafts tokens for tensor"
+            " parallelism. Default: the served one in 8 bits, unless --shards-only."
+        ),
+    ] = "",
 ) -> None:
     """Serve a model over HTTP, computed jointly by several ranks.
 
@@ -140,7 +148,17 @@ def serve(
             stack.enter_context(local_ranks(child, peers, uses_transformers=not task))
         log_dir = log_dir or (run.parent if run else Path())
         modes = {"redundancy": redundancy, "shards_only": shards_only}
-        run_front(files, seat, modes, timeout, log_dir, (host, port), api_key, as_json=as_json)
+        run_front(
+            files,
+            seat,
+            modes,
+            timeout,
+            log_dir,
+            (host, port),
+            api_key,
+            draft=draft,
+            as_json=as_json,
+        )
 
 
 def _conflict(what: str) -> ConfigError:

@@ -45,12 +45,14 @@ def _load(files: ModelFiles, seat: RankIdentity) -> Any:
     return Served.load(files)
 
 
-def _load_checked(files: ModelFiles, seat: RankIdentity, modes: dict[str, Any]) -> Any:
+def _load_checked(files: ModelFiles, seat: RankIdentity, modes: dict[str, Any], draft: str) -> Any:
     """Load rank 0's model, compare it with the plain one, and report what it can serve."""
+    from torchbft.inference.drafting import load_drafter
     from torchbft.inference.startup_check import check_served, describe_served
 
     memory = 0 if modes["shards_only"] else machine_memory() // 2
     served = check_served(_load(files, seat), files, len(seat.publics), memory)
+    served.drafter = load_drafter(served, draft, shards_only=modes["shards_only"])
     print_status(describe_served(served, shards_only=modes["shards_only"]))
     return served
 
@@ -81,6 +83,7 @@ def run_front(
     address: tuple[str, int],
     api_key: str | None,
     *,
+    draft: str,
     as_json: bool,
 ) -> None:
     """Run rank 0 and the HTTP server."""
@@ -95,15 +98,13 @@ def run_front(
         from torchbft.inference.scheduler import Scheduler
         from torchbft.inference.serving_log import ServingLog
 
-        served = _load_checked(files, seat, modes)
+        served = _load_checked(files, seat, modes, draft)
         signer = ReceiptSigner.of(
             Offering(files.name, served, len(seat.publics), **modes), files, seat
         )
         offering = signer.offering
     if offering.f == 0:
         print_status(f"warning: with {offering.peers} peers, f is 0 and nothing is verified")
-    if files.dtype != "float32" and offering.has_keys:
-        print_status(f"note: in {files.dtype}, a receipt leaves rank 0 a choice of likely tokens")
     jobs, log = RequestQueue(), ServingLog(log_dir, seat.names)
     with ExitStack() as stack:
         rendezvous = FrontRendezvous(seat, files.session_digest, timeout)

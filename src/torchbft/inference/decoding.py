@@ -4,13 +4,15 @@ A token is a function of its logits, the seed and its position, so a text does n
 batch that it is in or on the rank that computes it. Sampling uses the Gumbel-max trick: rounding
 changes the token only if the two best scores are almost equal.
 
-Shapes: B sequences, T tokens, S steps, V vocabulary, N selected tokens.
+Shapes: B sequences, T tokens, S steps, W proposed tokens, V vocabulary, N selected tokens.
 """
 
 from __future__ import annotations
 
+import time
 from collections import Counter, defaultdict
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Annotated, Any
 
 import msgspec
@@ -145,24 +147,37 @@ def _nuclei(logits_V: Tensor, how: Sampling, error: float) -> tuple[Tensor, Tens
     return logits_V > outside + error, logits_V >= sorted_V[most - 1] - error
 
 
+def common_prefix(first_BS: Tensor, second_BS: Tensor) -> Tensor:
+    """Return how many tokens (B,) at the start of each row are equal."""
+    width = min(first_BS.shape[1], second_BS.shape[1])
+    return (first_BS[:, :width] == second_BS[:, :width]).cumprod(1).sum(1)
+
+
 class Decoding:
     """One rank's state of a batch. Every rank calls ``advance`` with the same arguments.
 
-    A rank that computes calls ``draft`` before it. One that did not compute in earlier rounds, or
-    was outvoted, catches up in its next draft.
+    A rank that computes calls ``draft`` or ``correct`` before it. One that did not compute in
+    earlier rounds, or was outvoted, catches up in its next draft.
+
+    Args:
+        generator: The model.
+        rows: The texts.
+        keeps_all: Cache the positions that leave a sliding window too. ``correct`` needs that.
 
     Attributes:
         rows: The unfinished texts.
         logits_BV: The logits of the last drafted tokens.
     """
 
-    def __init__(self, generator: Generator, rows: list[Continuation]) -> None:
-        self._generator = generator
-        self.rows = [msgspec.structs.replace(row, tokens=[*row.tokens]) for row in rows]
+    def __init__(
+        self, generator: Generator, rows: list[Continuation], *, keeps_all: bool = False
+    ) -> None:
+        self._generator, self._keeps_all, self.rows = generator, keeps_all, _copies(rows)
         self._columns = max(row.length for row in rows)  # including the padding on the left
         self._prefilled = 0
         self._cache: Any = None
         self._draft: tuple[Tensor, Any] | None = None
+        """The tokens that the model has read beyond the texts, and the cache that has them."""
 
     @property
     def _slice(self) -> int:
@@ -175,22 +190,47 @@ class Decoding:
         return has_cache and self._prefilled + self._slice < self._columns
 
     @torch.no_grad()
-    def draft(self, model: Model, steps: int) -> Tensor:
-        """Return up to ``steps`` next tokens (B, S) of all rows. ``advance`` makes them final."""
-        rows = [msgspec.structs.replace(row, tokens=[*row.tokens]) for row in self.rows]
-        cache, generator, drafted = kv_cache.fork(self._cache), self._generator, 0
-        if isinstance(generator, LanguageModel) and cache is None:
-            cache = kv_cache.new_cache(generator.model)
+    def draft(self, model: Model, steps: int, until: float = torch.inf) -> Tensor:
+        """Return up to ``steps`` next tokens (B, S) of all rows. ``advance`` makes them final.
+
+        No step begins after the monotonic time ``until``.
+        """
+        rows, cache, drafted = _copies(self.rows), self._fork_cache(), 0
         if self.is_prefilling:
             self._logits(model, rows, cache, self._columns, self._prefilled + self._slice)
-        while not self.is_prefilling and drafted < steps and not all(map(self._has_ended, rows)):
+            steps = 0
+        while drafted < steps and time.monotonic() < until and not all(map(self._has_ended, rows)):
             columns, drafted = self._columns + drafted, drafted + 1
-            logits_BV = self.logits_BV = self._logits(model, rows, cache, columns, columns)
-            for row, logits_V in zip(rows, logits_BV, strict=True):
+            self.logits_BV = self._logits(model, rows, cache, columns, columns)[:, -1]
+            for row, logits_V in zip(rows, self.logits_BV, strict=True):
                 row.tokens.append(row.choose(logits_V))
         new = [row.tokens[len(row.tokens) - drafted :] for row in rows]
-        self._draft = torch.tensor(new, dtype=torch.int64), cache
-        return self._draft[0]
+        tokens_BS = torch.tensor(new, dtype=torch.int64)
+        self._draft = tokens_BS[:, :-1], cache
+        return tokens_BS
+
+    @torch.no_grad()
+    def correct(self, model: Model, proposed_BW: Tensor, *, chooses: bool = True) -> Tensor:
+        """Read proposed tokens in one pass, and return what ``draft`` would, as far as they agree.
+
+        The result (B, W + 1) has each row's right proposals and one more token, and then -1. It has
+        only -1 unless this rank ``chooses``, which costs the logits of all positions.
+        """
+        if self.is_prefilling:
+            return self.draft(model, 0)
+        rows, cache, size = _copies(self.rows), self._fork_cache(), proposed_BW.shape[1]
+        for row, proposed in zip(rows, proposals := proposed_BW.tolist(), strict=True):
+            row.tokens += proposed
+        end, tokens_BS = self._columns + size, torch.full((len(rows), size + 1), -1)
+        logits_BSV = self._logits(model, rows, cache, end, end, size + 1, needs_all=chooses)
+        self._draft = proposed_BW, cache
+        for index, row in enumerate(_copies(self.rows) if chooses else ()):
+            for step, proposal in enumerate([*proposals[index], None]):
+                row.tokens.append(token := row.choose(logits_BSV[index, step]))
+                tokens_BS[index, step] = token
+                if token != proposal or self._has_ended(row):
+                    break
+        return tokens_BS
 
     def is_valid(self, tokens_BS: object, steps: int) -> bool:
         """Return whether another rank's draft has a possible shape and possible values."""
@@ -201,46 +241,106 @@ class Decoding:
         return fits and bool(((tokens_BS >= 0) & (tokens_BS < self._generator.vocabulary)).all())
 
     def advance(self, tokens_BS: Tensor, keep_B: Tensor) -> None:
-        """Append the agreed tokens, and drop the rows that ``keep_B`` marks with 0."""
-        draft, self._draft = self._draft, None
-        if draft is not None and torch.equal(draft[0][:, :-1], tokens_BS[:, :-1]):
-            self._cache = draft[1]  # the last token is not in it
-        self._columns += tokens_BS.shape[1]
-        self._prefilled = self._columns if tokens_BS.shape[1] else self._prefilled + self._slice
+        """Append the agreed tokens, apart from -1, and drop the rows that ``keep_B`` has as 0."""
+        (read_BS, cache), self._draft = self._draft or (tokens_BS[:, :0], self._cache), None
+        counts_B, kept = (tokens_BS >= 0).sum(1), keep_B.nonzero()[:, 0]
         for row, tokens in zip(self.rows, tokens_BS.tolist(), strict=True):
-            row.tokens += tokens
-        kept = keep_B.nonzero()[:, 0]
+            row.tokens += [token for token in tokens if token >= 0]
+        is_editable = cache is None or kv_cache.is_whole(cache)
+        if is_editable or torch.equal(read_BS, tokens_BS[:, :-1]):
+            self._cache = cache
         if self._cache is not None and len(kept) < len(self.rows):
             self._cache.reorder_cache(kept)  # unlike batch_select_indices, every layer has it
+        self._prefilled += self._slice
         self.rows = [self.rows[index] for index in kept.tolist()]
+        if not (tokens_BS.shape[1] and self.rows):
+            return
+        if is_editable:
+            ends_B = self._columns + counts_B[kept]
+            self._align(ends_B, self._columns + common_prefix(read_BS, tokens_BS)[kept])
+        else:
+            self._columns += tokens_BS.shape[1]
+        self._prefilled = self._columns
+
+    def join(self, other: Decoding) -> bool:
+        """Take over the rows of another batch if both lack only a last token in their caches."""
+        for batch in (self, other):
+            cache = batch._cache
+            if not (kv_cache.is_whole(cache) and cache.get_seq_length() == batch._columns - 1 > 0):
+                return False
+        length = max(self._columns, other._columns) - 1
+        first, second = (
+            kv_cache.aligned(batch._cache, [batch._columns - 1] * len(batch.rows), length)
+            for batch in (self, other)
+        )
+        self._cache, self.rows = kv_cache.concatenated(first, second), self.rows + other.rows
+        self._columns = self._prefilled = length + 1
+        return True
+
+    def _align(self, ends_B: Tensor, valid_B: Tensor) -> None:
+        """Make the texts end in one column again, with no more padding than that needs.
+
+        Args:
+            ends_B: The column at which each text ends.
+            valid_B: The column up to which the cache, if it is that long, has that text.
+        """
+        self._columns = max(row.length for row in self.rows)
+        if self._cache is not None:
+            unread = max(1, int((ends_B - valid_B.clamp(max=self._cache.get_seq_length())).max()))
+            length = max(0, self._columns - unread)
+            self._cache = kv_cache.aligned(self._cache, (ends_B - unread).tolist(), length)
+
+    def _fork_cache(self) -> Any:
+        if self._cache is not None or not isinstance(self._generator, LanguageModel):
+            return kv_cache.fork(self._cache)
+        cache = kv_cache.new_cache(self._generator.model)
+        return kv_cache.keep_all(cache) if self._keeps_all else cache
 
     def _has_ended(self, row: Continuation) -> bool:
         return len(row.tokens) >= row.limit or not self._generator.end_tokens.isdisjoint(row.tokens)
 
     def _logits(
-        self, model: Model, rows: list[Continuation], cache: Any, columns: int, end: int
+        self,
+        model: Model,
+        rows: list[Continuation],
+        cache: Any,
+        columns: int,
+        end: int,
+        last: int = 1,
+        *,
+        needs_all: bool = True,
     ) -> Tensor:
-        """Fill the cache up to column ``end`` of ``columns``; return the logits (B, V) there."""
+        """Fill the cache up to column ``end`` of ``columns``, the ``last`` ones in one pass.
+
+        Return their logits (B, S, V), or at least the final one's.
+        """
         generator, texts = self._generator, [row.prompt + row.tokens for row in rows]
         device = next((weight.device for weight in generator.model.parameters()), "cpu")
         if not isinstance(generator, LanguageModel):
             windows = [torch.tensor(text[-generator.context :]) for text in texts]
             padded_BT = nn.utils.rnn.pad_sequence(windows, batch_first=True)
             logits_BTV: Tensor = model(padded_BT.to(device))
-            return logits_BTV[range(len(rows)), [len(window) - 1 for window in windows]]
+            return logits_BTV[range(len(rows)), [len(window) - 1 for window in windows], None]
         ids_BT = torch.tensor(
             [[-1] * (columns - len(text)) + text for text in texts], device=device
         )
         mask_BT = (ids_BT >= 0).long()
         # A row that has ended may run past the context until the others in its draft end.
         positions_BT = (mask_BT.cumsum(1) - 1).clamp(0, generator.context - 1)
-        for start in range(cache.get_seq_length(), end, self._slice):
-            stop = min(end, start + self._slice)
+        starts = range(cache.get_seq_length(), end - last + 1, self._slice)
+        options = generator.options
+        if needs_all and "logits_to_keep" in options:
+            options = options | {"logits_to_keep": last}
+        for start, stop in pairwise([*starts, end]):
             logits_BTV = model(
                 input_ids=ids_BT[:, start:stop].clamp(min=0),
                 attention_mask=mask_BT[:, :stop],
                 position_ids=positions_BT[:, start:stop],
                 **{generator.cache_argument: cache},
-                **generator.options,
+                **options,
             ).logits
-        return logits_BTV[:, -1]
+        return logits_BTV[:, -last:]
+
+
+def _copies(rows: list[Continuation]) -> list[Continuation]:
+    return [msgspec.structs.replace(row, tokens=[*row.tokens]) for row in rows]

@@ -1,6 +1,6 @@
 """What rank 0 computes outside the sessions: log probabilities, and answers with a receipt.
 
-Each job is a generator of steps, and a few take turns on one thread.
+Each job is a generator of steps, and they take turns on one thread.
 """
 
 from __future__ import annotations
@@ -10,19 +10,20 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import msgspec
 import torch
 from torch import Tensor
 
-from torchbft.inference.decoding import Continuation, Decoding
+from torchbft.inference.decoding import Continuation
 from torchbft.inference.jobs import Assurance, Job, RequestError, RequestQueue, TextPiece
 from torchbft.inference.openai_api import ApiRequest, EmbeddingsRequest
 from torchbft.inference.receipts.collection import SignatureCollection, SignatureReply
 from torchbft.inference.receipts.format import SIGN_DOMAIN
 from torchbft.inference.receipts.signer import LISTED, ReceiptSigner, encode_claim
 from torchbft.inference.rendezvous import MAX_CLAIMS, RankIdentity
+from torchbft.inference.running_batches import RunningBatches
 from torchbft.inference.serving_log import ServingLog
 from torchbft.inference.token_scores import TokenScore, read_text
 from torchbft.primitives import wire
@@ -71,6 +72,7 @@ class FrontWorker:
         self._served: Any = signer.offering.served
         self._timeout, self._order = timeout, [*range(1, signer.offering.peers)]
         self._waiting: queue.SimpleQueue[tuple[Job, _Steps]] = queue.SimpleQueue()
+        self._batches = RunningBatches(cast(Any, self._served.generator), self._is_tie)
         self._collections: dict[Job, SignatureCollection] = {}
         self._lock, self._wake, self._is_closed = threading.RLock(), threading.Event(), False
         self._thread = threading.Thread(target=self._run, name="front-worker", daemon=True)
@@ -117,7 +119,7 @@ class FrontWorker:
             progress = {job: self._step(job, steps) for job, steps in active.items()}
             for job in (job for job, result in progress.items() if result is None):
                 active.pop(job).close()
-            if {*progress.values()} <= {False} and not self._is_closed:
+            if not (self._is_closed or self._batches.step()) and {*progress.values()} <= {False}:
                 self._wake.wait(POLL_SECONDS if active else None)
 
     def _step(self, job: Job, steps: _Steps) -> bool | None:
@@ -142,7 +144,7 @@ class FrontWorker:
             if job.is_drafted and job.tokens is not None:
                 job.embeddings = self._served.encoder.embed(model, job.tokens)
             elif job.is_drafted and job.lengths:
-                yield from self._generate(job, model)
+                yield from self._batches.generate(job, model)
             elif isinstance(request, EmbeddingsRequest):
                 self._signer.check_embeddings(job, model, request.dimensions)
             if job.has_scores or not job.is_drafted:
@@ -154,20 +156,6 @@ class FrontWorker:
 
     def _is_tie(self, before: Continuation, logits_V: Tensor) -> bool:
         return len(before.candidates(logits_V, LISTED * self._signer.tolerance)) > 1
-
-    def _generate(self, job: Job, model: Any) -> Iterator[bool]:
-        generator, live = self._served.generator, [*enumerate(job.choices)]
-        decoding = Decoding(generator, [choice.row for choice in job.choices])
-        while live:
-            tokens_BS = decoding.draft(model, 1)
-            for row, (number, choice) in enumerate(live if tokens_BS.numel() else ()):
-                if self._is_tie(choice.row, decoding.logits_BV[row]):
-                    choice.ties.append(len(choice.row.tokens))
-                if piece := choice.accept(int(tokens_BS[row]), generator):
-                    job.emit(TextPiece(number, piece))
-            decoding.advance(tokens_BS, torch.tensor([not x.finish_reason for _, x in live]))
-            live = [rank for rank in live if not rank[1].finish_reason]
-            yield True
 
     def _score(self, job: Job, model: Any, *, signs: bool) -> Iterator[bool]:
         """Read each text. Check it before signing, since a Byzantine committee may have made it."""

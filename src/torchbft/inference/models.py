@@ -291,6 +291,7 @@ class Served:
         heads: Its number of attention heads, or 0 to read it from its config.
         dtype: The dtype that it computes in.
         sharding_error: Why tensor parallelism is not possible, if the startup check found that.
+        drafter: At rank 0, a cheap model that drafts tokens for tensor parallelism.
         held_until: The monotonic time until which another thread needs the whole model in memory.
     """
 
@@ -300,6 +301,7 @@ class Served:
     heads: int = 0
     dtype: str = "float32"
     sharding_error: str = ""
+    drafter: LanguageModel | None = None
     held_until: float = 0.0
 
     @staticmethod

@@ -167,7 +167,9 @@ class ApiRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             raise _invalid("receipts_unavailable", message, "receipt")
         name = f"{self.id_prefix}-{secrets.token_hex(12)}"
         job = Job(name, offering.choose_redundancy(self.redundancy), **chosen)
-        if self.receipt and self.redundancy is None and not offering.shards_only:
+        # A vote in half precision would choose tokens that the signers reject.
+        uses_session = self.redundancy is not None and offering.served.dtype == "float32"
+        if self.receipt and not uses_session and not offering.shards_only:
             job.is_drafted, job.redundancy = True, 0
         offering.check_name(self.model)
         try:

@@ -50,7 +50,7 @@ RECONNECT_SECONDS = 15.0
 """Without a run file, a rank exits if it has lost rank 0 for this long."""
 STOP_SECONDS = 5.0
 MAX_WELCOME_BYTES = 1 << 16
-MAX_CLAIMS = 8
+MAX_CLAIMS = 32
 """Answers that wait for a rank's signature. A further one displaces the oldest."""
 RECEIPT = b"R"
 """Precedes a message about a receipt. The others are arrays, which begin with another byte."""

@@ -209,7 +209,7 @@ class Scheduler:
         self._record(rank, assurance)
         for (job, number), tokens in zip(rows, tokens_BS.tolist(), strict=True):
             choice = job.choices[number]
-            for token in tokens:
+            for token in (token for token in tokens if token >= 0):
                 if not choice.finish_reason and (piece := choice.accept(token, generator)):
                     job.emit(TextPiece(number, piece))
             keep.append(not choice.finish_reason and not job.is_cancelled)
@@ -217,7 +217,7 @@ class Scheduler:
             job.assurance.add(assurance)
             if not job.lengths:
                 self._finish(job)
-        turn[0] -= tokens_BS.shape[1]
+        turn[0] -= int((tokens_BS >= 0).any(0).sum())
         if turn[0] <= 0 and (len(self._jobs) or self._rendezvous.has_returning_rank()):
             keep = [False] * len(rows)
         rows[:] = [row for row, kept in zip(rows, keep, strict=True) if kept]

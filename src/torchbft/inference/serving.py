@@ -1,9 +1,9 @@
 """The ranks of ``torchbft serve``, which compute batches of requests together.
 
 Rank 0 broadcasts a batch. The ranks then run the model with verified tensor parallelism, or vote on
-what drawn workers compute alone. Text is generated in *rounds*: one token with tensor parallelism,
-several with a vote. After each, rank 0 broadcasts the tokens and which texts go on. Either way it
-gets the correct answer although up to f other ranks are Byzantine.
+what drawn workers compute alone. Text is generated in *rounds*: a vote on several tokens, or a
+sharded pass over rank 0's draft. After each, rank 0 broadcasts the tokens and which texts go on.
+Either way it gets the correct answer although up to f other ranks are Byzantine.
 
 Shapes: B texts, T tokens, S steps, E embedding width.
 """
@@ -22,8 +22,9 @@ import torch
 from torch import Tensor
 
 from torchbft.inference.decoding import MAX_NEW_TOKENS, Continuation, Decoding
+from torchbft.inference.drafting import BatchDrafter, largest_window, valid_draft
 from torchbft.inference.jobs import MAX_PROMPT_TOKENS, MAX_ROWS, Assurance, request_shape
-from torchbft.inference.models import Served
+from torchbft.inference.models import LanguageModel, Served
 from torchbft.inference.redundant import vote_among_ranks
 from torchbft.inference.rendezvous import SessionGroup, WorkerRendezvous
 from torchbft.inference.tensor_parallel.module import GroupPeers, TensorParallelRank
@@ -75,7 +76,7 @@ SESSION_ERRORS = (HaltError, MisuseError, UserCodeError)
 """
 
 OnRound = Callable[[Tensor, Assurance], list[bool]]
-"""Takes a round's tokens (B, S) and their assurance, and returns which texts go on."""
+"""Takes a round's tokens (B, S), padded with -1, and their assurance. Returns which texts go on."""
 
 
 def decode_batch(data: bytes, context: int = 0) -> Batch:
@@ -163,18 +164,32 @@ class ServingRank:
         """Generate until rank 0, which passes ``on_round``, has ended all texts of the batch."""
         if self._served.generator is None:
             raise PreconditionError("this model does not generate text", code="bad-batch")
-        decoding, workers = Decoding(self._served.generator, batch.rows), set[int]()
+        is_sharded, workers = not batch.redundancy, set[int]()
+        decoding = Decoding(self._served.generator, batch.rows, keeps_all=is_sharded)
+        drafter = BatchDrafter(
+            self._served.drafter if is_sharded else None, batch.rows, self.group.pace.timeout
+        )
         while decoding.rows:
-            if batch.redundancy:
+            if is_sharded:
+                tokens_BS, assurance = self._sharded(self._sharded_round(decoding, drafter))
+            else:
                 tokens_BS, assurance = self._vote_on_tokens(decoding, batch.redundancy, workers)
                 workers = assurance.workers
-            else:
-                tokens_BS, assurance = self._sharded(partial(decoding.draft, steps=1))
             keep_B = torch.tensor(
                 on_round(tokens_BS, assurance) if on_round else len(tokens_BS) * [0]
             )
             agreed = self.group.from_rank_0(torch.cat([tokens_BS, keep_B.long()[:, None]], 1))
-            decoding.advance(agreed[:, :-1], agreed[:, -1])
+            for state in (decoding, drafter):
+                state.advance(agreed[:, :-1], agreed[:, -1])
+
+    def _sharded_round(self, decoding: Decoding, drafter: BatchDrafter) -> Callable[[Any], Tensor]:
+        """Get rank 0's draft, and return what the ranks compute with it."""
+        if not isinstance(generator := self._served.generator, LanguageModel):
+            return partial(decoding.draft, steps=1)
+        own_BW, most = drafter.propose(decoding.rows), largest_window(len(decoding.rows))
+        own_BW = torch.nn.functional.pad(own_BW, (0, most - own_BW.shape[1]), value=-1)
+        proposed_BW = valid_draft(self.group.from_rank_0(own_BW), generator.vocabulary)
+        return partial(decoding.correct, proposed_BW=proposed_BW, chooses=self.group.rank() == 0)
 
     def _sharded(self, compute: Callable[[Any], Tensor]) -> tuple[Tensor, Assurance]:
         with torch.no_grad():
@@ -187,9 +202,10 @@ class ServingRank:
         self, decoding: Decoding, k: int, workers: set[int]
     ) -> tuple[Tensor, Assurance]:
         """Vote on one round. Its predecessor's workers are asked first, since they have a cache."""
-        draft, size = partial(decoding.draft, steps=VOTE_TOKENS), 8 * VOTE_TOKENS * MAX_ROWS
+        steps = VOTE_TOKENS if all(row.tokens for row in decoding.rows) else 1  # a quick start
+        draft, size = partial(decoding.draft, steps=steps), 8 * VOTE_TOKENS * MAX_ROWS
         answer, assurance = self._vote(draft, k, "exact", size, workers)
-        if not decoding.is_valid(answer, VOTE_TOKENS):
+        if not decoding.is_valid(answer, steps):
             raise self._malformed(assurance)
         if assurance.workers == workers:
             assurance.risk = 0.0  # their draw has been counted

@@ -18,7 +18,7 @@ from torchbft.inference.decoding import Continuation, Decoding
 from torchbft.inference.models import LanguageModel, Served
 from torchbft.inference.plain_model import check_same_output
 from torchbft.inference.tensor_parallel import kv_cache
-from torchbft.inference.tensor_parallel.module import parallelize
+from torchbft.inference.tensor_parallel.parallel import parallelize
 from torchbft.inference.tensor_parallel.sharding import StoredLinear
 from torchbft.inference.user_code import call_user_code
 from torchbft.primitives.errors import TorchbftError

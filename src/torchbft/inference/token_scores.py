@@ -18,6 +18,7 @@ from torchbft.features.rollouts.trainer.sampling import forward
 from torchbft.inference.decoding import PREFILL_TOKENS, Continuation
 from torchbft.inference.models import Generator, LanguageModel, Served
 from torchbft.inference.tensor_parallel.sharding import StoredLinear
+from torchbft.inference.widened import widen_
 from torchbft.primitives.wire import Count, Wire
 
 MIN_LOG_PROB = -9999.0
@@ -62,6 +63,8 @@ def _log_probs(logits_V: Tensor) -> Tensor:
 class WholeModel:
     """The model for a thread beside the sessions. It shares their weights, but no other state.
 
+    It computes in float32, whatever their dtype.
+
     Args:
         served: The model.
         shards_only: Always read one layer at a time.
@@ -71,6 +74,8 @@ class WholeModel:
         stored = [module for module in served.model.modules() if isinstance(module, StoredLinear)]
         shared = {id(x): x for x in (*served.model.parameters(), *served.model.buffers(), *stored)}
         self._model, self._served = copy.deepcopy(served.model, shared), served
+        if served.dtype != "float32":
+            widen_(self._model)
         self._stored, self._users = [] if shards_only else stored, 0
 
     @contextmanager

@@ -12,14 +12,16 @@ import torch
 from safetensors.torch import load_file, save_file
 
 import tiny_models
+import torchbft
 from checks import raises
+from receipt_ranks import serving
 from torchbft.inference import checkpoint, decoding, token_scores
 from torchbft.inference.checkpoint import find_model
 from torchbft.inference.decoding import Continuation, Decoding
 from torchbft.inference.models import LanguageModel, Served
 from torchbft.inference.startup_check import check_served, describe_served
 from torchbft.inference.tensor_parallel import kv_cache
-from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.errors import ConfigError, PreconditionError
 
 pytestmark = pytest.mark.slow  # importing the library takes several seconds
 
@@ -41,9 +43,13 @@ SHARDED = {
     "gpt_neox": {},
     "olmo2": {},
     "opt": {"ffn_dim": 64, "word_embed_proj_dim": 32},
+    "cohere": {"use_qk_norm": True},
+    "diffllama": {},
+    "stablelm": {"qk_layernorm": True},
 }
 REDUNDANT_ONLY = {
     "phi3": {},
+    "bitnet": {},
     "lfm2": {"layer_types": ["conv", "full_attention"]},
     "qwen3_5_text": LINEAR,
 }
@@ -123,6 +129,20 @@ def test_a_decoder_generates_as_transformers_does(kind, tmp_path, monkeypatch) -
     for text in texts:
         expected = plain.generate(torch.tensor([text.prompt]), max_new_tokens=text.limit)
         assert text.prompt + text.tokens == expected[0].tolist()
+
+
+@pytest.mark.parametrize(
+    ("kind", "blocks"),
+    [("llama", {"self_attn", "mlp"}), ("opt", {"self_attn", "fc1", "fc2"}), ("cohere", {"mlp"})],
+)
+def test_only_blocks_whose_heads_interact_stay_whole(kind, blocks, tmp_path) -> None:
+    (rank,) = torchbft.parallelize(save(kind, tmp_path), 1)._members
+    assert {name.partition("layers.")[2].split(".")[1] for name in rank._layers} == blocks
+
+
+def test_a_model_without_an_independent_block_is_rejected_when_it_is_set_up(tmp_path) -> None:
+    with raises(PreconditionError, "heads-not-independent"):
+        torchbft.parallelize(save("bitnet", tmp_path), 4)
 
 
 @pytest.mark.parametrize("kind", ENCODERS)
@@ -214,6 +234,18 @@ def test_half_precision_is_that_of_transformers(dtype, tmp_path) -> None:
     assert torch.equal(served.model(IDS).logits, plain(IDS).logits)
     assert_embeds_like(served, plain)
     assert replace(files, dtype=dtype).session_digest != files.session_digest
+
+
+@pytest.mark.parametrize("kind", ["llama", "gemma3_text", "qwen3_moe", "lfm2"])
+@pytest.mark.parametrize("extra", [{}, {"redundancy": 3}])
+def test_a_receipt_for_bfloat16_weights_has_the_tolerance_of_float32(kind, extra, tmp_path) -> None:
+    save(kind, tmp_path)
+    request = {"model": "tiny", "prompt": "a", "max_tokens": 24}
+    with serving(start(tmp_path, dtype="bfloat16"), tmp_path) as server:
+        answer = server.client.completions.create(**request, extra_body={"receipt": True} | extra)
+        assert server.served.model(IDS).logits.dtype == torch.bfloat16
+    assert (answer.receipt["dtype"], answer.receipt["tolerance"]) == ("bfloat16", 0.002)
+    assert len(answer.receipt["ties"][0]) <= 2
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")

@@ -12,7 +12,8 @@ from torchbft.attacks.parts import noise
 from torchbft.distributed import broadcasts
 from torchbft.distributed.broadcasts import Broadcasts
 from torchbft.inference.tensor_parallel import direct
-from torchbft.inference.tensor_parallel.module import WRONG_PART, Parallel, TensorParallelRank
+from torchbft.inference.tensor_parallel.module import WRONG_PART, TensorParallelRank
+from torchbft.inference.tensor_parallel.parallel import Parallel
 from torchbft.inference.tensor_parallel.sharding import Column, Row
 from torchbft.inference.tensor_parallel.thread_group import NamedTensors, ThreadGroup, ThreadRank
 

@@ -74,7 +74,8 @@ def test_greedy_output_is_that_of_plain_generate(
 ) -> None:
     model = tiny_models.build(kind)
     parallel = torchbft.parallelize(model, 4, lies={rank: once(what, after)})
-    assert torch.equal(parallel.generate(**GREEDY), model.generate(**GREEDY))
+    options = GREEDY | {"max_new_tokens": 60, "eos_token_id": None}  # at least four passes
+    assert torch.equal(parallel.generate(**options), model.generate(**options))
     assert parallel.excluded == {rank: WRONG_PART}
 
 
@@ -110,8 +111,9 @@ def test_generation_computes_each_token_once() -> None:
         tokens.extend([tensor.shape[1]] if kind == "partial" else [])
         return tensor
 
-    torchbft.parallelize(tiny_models.build("Llama"), 4, lies={1: watch}).generate(**GREEDY)
-    assert tokens == [5] * 4 + [1] * 4 * 5
+    model, options = tiny_models.build("Llama"), GREEDY | {"max_new_tokens": 12}
+    torchbft.parallelize(model, 4, lies={1: watch}).generate(**options, assistant_model=model)
+    assert sum(tokens) == 4 * (5 + 11)
 
 
 @pytest.mark.parametrize("exact", [False, True])
@@ -217,7 +219,7 @@ def test_smollm2_answers_as_plain_generate_despite_a_byzantine_rank(transformers
         question, add_generation_prompt=True, return_tensors="pt"
     )
     plain = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
-    parallel = torchbft.parallelize(load_model(folder), 4, lies={1: once("partial", 150)})
+    parallel = torchbft.parallelize(load_model(folder), 4, lies={1: once("partial", 30)})
     options = {**prompt, "max_new_tokens": 6}
     assert torch.equal(parallel.generate(**options), plain.generate(**options))
     assert parallel.excluded == {1: WRONG_PART}

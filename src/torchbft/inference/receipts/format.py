@@ -59,7 +59,7 @@ class Receipt(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
         version: The format version.
         run_id: The run whose members serve the model.
         model: The model.
-        dtype: The precision in which they compute.
+        dtype: The precision of the weights in memory.
         tolerance: The rounding error that they allow.
         kind: The ``object`` of the whole response.
         request: The digest of the request.

@@ -19,7 +19,6 @@ from typing import Any
 import msgspec
 import torch
 
-from torchbft.features.rollouts.trainer.member import TOLERANCE_EPSILONS
 from torchbft.inference import openai_api as api
 from torchbft.inference.checkpoint import ModelFiles
 from torchbft.inference.jobs import Choice, Job
@@ -98,9 +97,8 @@ class ReceiptSigner:
 
     @property
     def tolerance(self) -> float:
-        """The error that rounding may cause in a difference of logits, as for rollouts."""
-        epsilon = torch.finfo(getattr(torch, self.offering.served.dtype)).eps
-        return max(Rl().tolerance, TOLERANCE_EPSILONS * epsilon)
+        """The error that float32 rounding may cause in a difference of logits, as for rollouts."""
+        return Rl().tolerance
 
     def describe(self, job: Job, request: api.ApiRequest, body: bytes) -> Receipt:
         """Return the unsigned receipt of a finished job."""

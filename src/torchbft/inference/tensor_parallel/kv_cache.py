@@ -99,6 +99,48 @@ def fork(cache: Any) -> Any:
     return forked
 
 
+def keep_all(cache: Any) -> Any:
+    """Make an empty cache keep what leaves a sliding window, if that makes it ``is_whole``."""
+    from transformers import DynamicLayer
+
+    if _is_dynamic(cache):
+        cache.layers = [DynamicLayer() for _ in cache.layers]
+    return cache
+
+
+def is_whole(cache: Any) -> bool:
+    """Return whether a cache holds keys and values of all positions, and so can be edited."""
+    return _is_dynamic(cache) and not any(layer.is_sliding for layer in cache.layers)
+
+
+def aligned(cache: Any, ends: Sequence[int], length: int) -> Any:
+    """Return a whole cache of ``length`` positions, in which sequence b ends at ``ends[b]``.
+
+    The positions before a sequence's start are arbitrary, and must be masked.
+    """
+    result, is_prefix = fork(cache), {*ends} == {length}
+    places_BT = (torch.tensor(ends)[:, None] + torch.arange(-length, 0)).clamp(min=0)
+
+    def cut(past_BHTD: Tensor) -> Tensor:
+        if is_prefix:
+            return past_BHTD[:, :, :length]
+        return past_BHTD.take_along_dim(places_BT.to(past_BHTD.device)[:, None, :, None], 2)
+
+    for layer in (layer for layer in result.layers if layer.get_seq_length()):
+        layer.keys, layer.values = cut(layer.keys), cut(layer.values)
+    return result
+
+
+def concatenated(first: Any, second: Any) -> Any:
+    """Return a cache with the sequences of two whole ones of equal length."""
+    result = fork(first)
+    for layer, other in zip(result.layers, second.layers, strict=True):
+        if layer.get_seq_length():
+            layer.keys = torch.cat([layer.keys, other.keys])
+            layer.values = torch.cat([layer.values, other.values])
+    return result
+
+
 def head_view(cache: Any, heads: int, intercept: Intercept) -> Any:
     """Return a fork of ``cache`` for one pass, which keeps the heads that ``intercept`` names."""
     inner = fork(cache)

@@ -29,12 +29,9 @@ is 0 and nothing is checked. See ``docs/protocol/tensor-parallel.md``.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
-from copy import copy, deepcopy
+from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial, wraps
-from threading import BrokenBarrierError
+from functools import partial
 from typing import Any, Protocol
 from weakref import proxy
 
@@ -49,20 +46,24 @@ from torchbft.distributed.allreduce.messages import CallSpec
 from torchbft.distributed.process_group import get_process_group
 from torchbft.inference.tensor_parallel import kv_cache
 from torchbft.inference.tensor_parallel.direct import DirectPass, ExchangeFailed, Pauses
+from torchbft.inference.tensor_parallel.independence import independent_layers
 from torchbft.inference.tensor_parallel.sharding import (
+    SAME_MODEL,
     Column,
     Plan,
     ShardedLayer,
     Sharding,
+    StoredLinear,
     count_heads,
+    follow_shard_width,
+    shallow_copy,
     shard_layers,
+    version_of,
 )
 from torchbft.inference.tensor_parallel.thread_group import (
     Gathered,
     NamedTensors,
     Tamper,
-    ThreadGroup,
-    ThreadRank,
     activations_digest,
     apply_tamper,
     digest_to_tensor,
@@ -74,12 +75,6 @@ from torchbft.primitives.digests import DIGEST_BYTES, sha256
 from torchbft.primitives.errors import HaltError, PreconditionError, TorchbftError, UserCodeError
 from torchbft.primitives.faults import FaultModel
 from torchbft.tensors.workspace import pooled_empty
-
-SAME_MODEL = 0.01
-"""Allowed difference from the unsharded model, relative to its largest output.
-
-Fixed-point products stay far below it, and a model whose heads interact is far above it.
-"""
 
 RIGHT, WRONG, MISSING = range(3)
 """A checker's verdict on an author."""
@@ -238,19 +233,14 @@ class _ReplayEnded(TorchbftError):
     """The replay has reached the point at which the original pass failed."""
 
 
-def _version(tensor: Tensor) -> int:
-    """Return a tensor's count of in-place changes. Inference tensors do not keep one."""
-    return 0 if tensor.is_inference() else tensor._version
-
-
 class _SavedTensor:
     """A tensor that the replay needs, and that must not be modified until then."""
 
     def __init__(self, tensor: Tensor) -> None:
-        self.tensor, self.version = tensor, _version(tensor)
+        self.tensor, self.version = tensor, version_of(tensor)
 
     def get(self) -> Tensor:
-        if _version(self.tensor) != self.version:
+        if version_of(self.tensor) != self.version:
             raise PreconditionError(
                 "the model modifies an input or output of a sharded layer in place",
                 hint="use inplace=False",
@@ -515,11 +505,13 @@ class TensorParallelRank:
     ) -> None:
         self._peers, self._f = peers, FaultModel(peers.size).f
         self._heads, self._checked = heads or count_heads(module), checked and self._f > 0
-        self._module = _shallow_copy(module)
-        self.unsharded, self._is_compared, self._exact = _shallow_copy(module), False, exact
+        self._module = shallow_copy(module)
+        self.unsharded, self._is_compared, self.exact = shallow_copy(module), False, exact
         self._layers = shard_layers(self.unsharded, plan, self._heads, exact=exact)
+        if plan is None and getattr(module, "main_input_name", "") == "input_ids":
+            self._layers = independent_layers(module, self._layers, checked=self._checked)
         self._cache_argument = kv_cache.cache_argument(module)
-        self._weights = [(weight, _version(weight)) for weight in self._module.parameters()]
+        self._weights = [(weight, version_of(weight)) for weight in self._module.parameters()]
         self._secret = np.random.default_rng()  # seeded with 128 bits of OS entropy
         self.running: _Pass | _Replay
         """The pass or replay that the layers report to. It exists only during a call."""
@@ -538,11 +530,10 @@ class TensorParallelRank:
         for name, layer in self._module.named_modules():
             if name in self._layers:
                 layer.forward = partial(_forward_sharded, rank, self._layers[name])
-                parent = self._module.get_submodule(name.rpartition(".")[0])
-                if hasattr(parent, "split_size") and self._layers[name].kind == Column(fused=3):
-                    layer.register_forward_hook(partial(_set_split_size, proxy(parent)))
-                elif name.endswith(".q_proj") and {"num_heads", "head_dim"} <= vars(parent).keys():
-                    layer.register_forward_hook(partial(_set_head_count, proxy(parent)))
+                follow_shard_width(self._module, name, self._layers[name].kind)
+            elif isinstance(layer, StoredLinear):  # its block cannot be sharded
+                layer.hold()
+                layer.forward = partial(_forward_unsharded, rank, layer.forward)  # type: ignore[method-assign]
             elif next(layer.parameters(), None) is not None and not [*layer.children()]:
                 layer.forward = partial(_forward_unsharded, rank, layer.forward)
 
@@ -550,7 +541,7 @@ class TensorParallelRank:
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Return the model's verified output. Raises as ``Parallel.forward`` does."""
         cache, kwargs = kv_cache.split_cache(self._module, self._cache_argument, args, kwargs)
-        if any(_version(weight) != version for weight, version in self._weights):
+        if any(version_of(weight) != version for weight, version in self._weights):
             raise PreconditionError(
                 "the model's weights have changed since it was sharded",
                 hint="call parallelize again",
@@ -589,6 +580,17 @@ class TensorParallelRank:
         """Return a seed that depends on the global generators of all ranks."""
         rows, _ = self._peers.gather({"seed": torch.randint(2**62, (1,))})
         return sum(int(row["seed"]) for row in rows.values()) % 2**62
+
+    @property
+    def drafting_rank(self) -> int:
+        """The rank that drafts tokens for ``generate``."""
+        return min({*range(self._peers.size)} - self.excluded.keys(), default=0)
+
+    def share_draft(self, draft: Callable[[], Tensor], nothing: Tensor) -> Tensor:
+        """Return the drafting rank's result, or ``nothing``, which has that shape and dtype."""
+        is_drafting = self._peers.rank == self.drafting_rank
+        rows, _ = self._peers.gather({"draft": draft() if is_drafting else nothing})
+        return rows[self.drafting_rank]["draft"] if self.drafting_rank in rows else nothing
 
     def _forward(self, args: Any, kwargs: Any, cache: Any) -> Any:
         """Run the model for the running pass or replay, without modifying ``cache``."""
@@ -671,7 +673,7 @@ class TensorParallelRank:
         *authors: int,
     ) -> bool:
         """Replay the pass for the heads of ``authors``; return whether their products pass."""
-        steps, tolerance = record.recorded_steps(), 0.0 if self._exact else cache_tolerance
+        steps, tolerance = record.recorded_steps(), 0.0 if self.exact else cache_tolerance
         self.running = replay = _Replay(authors, record.sharding, steps, check, tolerance)
         try:
             with suppress(_ReplayEnded):
@@ -751,182 +753,8 @@ def _forward_unsharded(rank: TensorParallelRank, forward: Any, /, *args: Any, **
     return rank.running.unsharded(forward, *args, **kwargs)
 
 
-def _set_split_size(attention: Any, layer: nn.Module, inputs: Any, output: Tensor) -> None:
-    """GPT-2 splits query, key and value by a stored width, which must be that of the shard."""
-    attention.split_size = output.chunk(3, -1)[0].shape[-1]
-
-
-def _set_head_count(attention: Any, layer: nn.Module, inputs: Any, output: Tensor) -> None:
-    """OPT reshapes by a stored number of heads, which must be that of the shard."""
-    attention.num_heads = output.shape[-1] // attention.head_dim
-
-
-def _shallow_copy(module: nn.Module) -> nn.Module:
-    """Return a copy of ``module`` in eval mode that shares its tensors."""
-    shared = {id(tensor): tensor for tensor in [*module.parameters(), *module.buffers()]}
-    copied = deepcopy(module, shared)
-    copied.eval()
-    return copied
-
-
 def _recompute(
     layers: Sequence[ShardedLayer], heads: tuple[int, ...], x: Tensor, ys: Sequence[Tensor]
 ) -> bool:
     """Test products by computing them again. A ``_ProductCheck``."""
     return all(layer.shard(heads).is_product(x, y) for layer, y in zip(layers, ys, strict=True))
-
-
-class Parallel(nn.Module):
-    """A model that several ranks compute together. Create it with ``parallelize``.
-
-    Args:
-        members: The ranks that run in this process.
-        meeting: The group that connects them, if they are threads.
-    """
-
-    def __init__(
-        self, members: tuple[TensorParallelRank, ...], meeting: ThreadGroup | None = None
-    ) -> None:
-        super().__init__()
-        self._members, self._threads = members, meeting
-        self._output_rank = meeting.first_honest_rank if meeting else 0
-
-    @property
-    def excluded(self) -> dict[int, str]:
-        """The reason for each rank that has been excluded."""
-        return dict(self._members[self._output_rank].excluded)
-
-    @property
-    def config(self) -> Any:
-        """The configuration of a ``transformers`` model."""
-        return self._members[0].unsharded.config
-
-    @property
-    def weight_bytes(self) -> int:
-        """The memory of one rank's shards and secret vectors. It loads them in the first call."""
-        return max(member.weight_bytes() for member in self._members)
-
-    def generate(self, *args: Any, seed: int | None = None, **kwargs: Any) -> Any:
-        """Run a ``transformers`` model's ``generate``, verifying every forward pass.
-
-        Args:
-            *args: As for the model's ``generate``; the same at every rank.
-            seed: Seeds sampling. By default the ranks of a process group agree on a random one, and
-                ranks in threads use the global generator.
-            **kwargs: As for the model's ``generate``.
-
-        Raises:
-            PreconditionError: The model cannot generate, or as for ``forward``.
-        """
-        model: Any = copy(self._members[0].unsharded)
-        if not hasattr(model, "generate") or model.config.is_encoder_decoder:
-            raise PreconditionError(
-                f"{type(model).__name__} is not a causal language model",
-                hint="load it with AutoModelForCausalLM",
-                code="cannot-generate",
-            )
-        original = self._members[0].unsharded.forward  # generate reads its signature
-        model.forward = wraps(original)(lambda *args, **kwargs: self(*args, **kwargs))
-        if seed is None and self._threads is None:
-            seed = self._members[0].agree_on_seed()
-        with torch.random.fork_rng(devices=[], enabled=seed is not None):
-            if seed is not None:
-                torch.default_generator.manual_seed(seed)
-            return model.generate(*args, **kwargs)
-
-    def forward(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the model in eval mode without gradients, and return its verified output.
-
-        Every rank must pass the same arguments. An exception from the model's own code propagates,
-        unless another rank's incorrect result caused it.
-
-        Raises:
-            HaltError: More than f ranks were excluded.
-            PreconditionError: The weights have changed, a key-value cache is not supported, matmul
-                precision is reduced, or the model cannot be sharded by heads.
-        """
-        if self._threads is None:
-            return self._members[0](*args, **kwargs)
-        self._threads.reset()
-        caches = [name for name in kv_cache.NAMES if name in kwargs]
-        own = [kwargs | {n: kv_cache.fork(kwargs[n]) for n in caches} for _ in self._members]
-        own[self._output_rank] = kwargs  # only one rank appends to the caller's cache
-        with ThreadPoolExecutor(len(self._members)) as pool:
-            calls = zip(self._members, own, strict=True)
-            jobs = [pool.submit(self._run_rank, member, args, call) for member, call in calls]
-        errors = [error for job in jobs if (error := job.exception())]
-        for error in sorted(errors, key=lambda error: isinstance(error, BrokenBarrierError)):
-            raise error
-        return jobs[self._output_rank].result()
-
-    def _run_rank(self, member: TensorParallelRank, args: Any, kwargs: Any) -> Any:
-        assert self._threads is not None
-        with ExitStack() as failed:
-            failed.callback(self._threads.abort)
-            output = member(*args, **kwargs)
-            failed.pop_all()
-        return output
-
-
-def parallelize(
-    module: nn.Module,
-    peers: int | ThreadGroup | dist.ProcessGroup | None = None,
-    *,
-    heads: int = 0,
-    plan: Plan | None = None,
-    exact: bool = False,
-    checked: bool = True,
-    lies: Mapping[int, Tamper] | None = None,
-) -> Parallel:
-    """Shard a transformer's linear layers across n ranks, of which f < n/3 may be Byzantine.
-
-    Each rank computes its own attention heads, and f other ranks verify the result. A rank that is
-    wrong or late is excluded, and the pass is repeated without it. With three ranks or fewer,
-    nothing is verified. To keep only a rank's own shards in memory, load the model with
-    ``torchbft.inference.checkpoint.load_model``.
-
-    Args:
-        module: A float32 model, the same at every rank. It is not modified, and its weights must
-            not change afterwards.
-        peers: A process group of the ``torchbft`` backend, or None for the default one. A number,
-            or a ``ThreadGroup``, runs that many ranks in threads of this process.
-        heads: The number of attention heads; by default from ``module.config``.
-        plan: Which layers to split and how, as a mapping from name patterns to ``Column()`` or
-            ``Row()``. The default is the plan of a ``transformers`` model that has one, such as the
-            Llama family, and otherwise covers BERT, DistilBERT, GPT-2 and OPT.
-        exact: Use fixed-point matmuls. The output is bitwise identical for any number of ranks, and
-            an incorrect product passes with probability below 2**-59. Several times slower.
-        checked: Verify other ranks' products (Freivalds). False trusts all ranks.
-        lies: Makes ranks Byzantine, for experiments. Maps a rank to a function from (kind, tensor)
-            to the tensor to send instead, or None to send nothing. The kind ``"partial"`` is a
-            partial sum, ``"tape"`` the activations, and ``"cache"`` new keys and values.
-
-    Returns:
-        A module for inference, with the model's ``config`` and ``generate``. Its ``excluded``
-        property lists the excluded ranks, and a call raises ``HaltError`` if there are more than f.
-
-    Raises:
-        PreconditionError: The plan does not match the model, the number of heads is unknown or does
-            not divide a layer, a layer is not float32, or the model is not on the CPU.
-        MisuseError: The process group belongs to another backend.
-
-    Example:
-        >>> import torch, torchbft
-        >>> from torch import nn
-        >>> from torchbft.inference.tensor_parallel.sharding import Column, Row
-        >>> model = nn.Sequential(nn.Linear(8, 16), nn.GELU(), nn.Linear(16, 8))
-        >>> plan = {"*.0": Column(), "*.2": Row()}
-        >>> lies = {2: lambda kind, tensor: tensor + 1 if kind == "partial" else tensor}
-        >>> parallel = torchbft.parallelize(model, 4, heads=4, plan=plan, lies=lies)
-        >>> x = torch.randn(5, 8)
-        >>> torch.allclose(parallel(x), model(x), atol=1e-5), parallel.excluded
-        (True, {2: 'returned a wrong part'})
-    """
-    build = partial(
-        TensorParallelRank, module, plan=plan, heads=heads, exact=exact, checked=checked
-    )
-    if isinstance(peers, int):
-        peers = ThreadGroup(peers, lies)
-    if isinstance(peers, ThreadGroup):
-        return Parallel(tuple(build(ThreadRank(peers, rank)) for rank in range(peers.size)), peers)
-    return Parallel((build(GroupPeers(peers, lies or {})),))

@@ -7,10 +7,12 @@ on them alone, up to the next *row* layer, which is split by inputs and yields a
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from fnmatch import fnmatch
 from functools import partial
 from typing import Any
+from weakref import proxy
 
 import numpy as np
 import torch
@@ -24,7 +26,14 @@ from torchbft.inference.verification.freivalds import (
     ProductVerifier,
     head_columns,
 )
+from torchbft.inference.widened import widened_linear
 from torchbft.primitives.errors import PreconditionError
+
+SAME_MODEL = 0.01
+"""Allowed difference from the unsharded model, relative to its largest output.
+
+Fixed-point products stay far below it, and a model whose heads interact is far above it.
+"""
 
 
 @dataclass(frozen=True)
@@ -71,7 +80,7 @@ class StoredLinear(nn.Module):
         transposed: The weight is stored as (inputs, outputs).
 
     Attributes:
-        held: The whole weight in float32, from ``hold`` until it is set to None.
+        held: The whole weight, in float32 or bfloat16, from ``hold`` until it is set to None.
     """
 
     def __init__(
@@ -92,12 +101,12 @@ class StoredLinear(nn.Module):
     def hold(self) -> None:
         """Keep the whole weight in memory."""
         if self.held is None:
-            self.held = self.weight.to(torch.float32, copy=True)
+            is_small = (weight_OI := self.weight).dtype is torch.bfloat16
+            self.held = weight_OI.to(weight_OI.dtype if is_small else torch.float32, copy=True)
 
     def forward(self, x: Tensor) -> Tensor:
         """Return x·Wᵀ + b."""
-        weight_OI = self.weight.float() if (held := self.held) is None else held
-        return nn.functional.linear(x, weight_OI, self.bias)
+        return widened_linear(x, self.weight if (held := self.held) is None else held, self.bias)
 
 
 @dataclass(frozen=True)
@@ -217,6 +226,36 @@ class ShardedLayer:
 def is_transposed(layer: nn.Module) -> bool:
     """Return whether a layer is GPT-2's ``Conv1D``: linear, with a weight (inputs, outputs)."""
     return type(layer).__name__ == "Conv1D"
+
+
+def version_of(tensor: Tensor) -> int:
+    """Return a tensor's count of in-place changes. Inference tensors do not keep one."""
+    return 0 if tensor.is_inference() else tensor._version
+
+
+def shallow_copy(module: nn.Module) -> nn.Module:
+    """Return a copy of ``module`` in eval mode that shares its tensors."""
+    shared = {id(tensor): tensor for tensor in [*module.parameters(), *module.buffers()]}
+    return deepcopy(module, shared).eval()
+
+
+def follow_shard_width(module: nn.Module, name: str, kind: Column | Row) -> None:
+    """Make an attention block that stores its width use that of this layer's shard."""
+    layer, parent = module.get_submodule(name), module.get_submodule(name.rpartition(".")[0])
+    if hasattr(parent, "split_size") and kind == Column(fused=3):
+        layer.register_forward_hook(partial(_set_split_size, proxy(parent)))
+    elif name.endswith(".q_proj") and {"num_heads", "head_dim"} <= vars(parent).keys():
+        layer.register_forward_hook(partial(_set_head_count, proxy(parent)))
+
+
+def _set_split_size(attention: Any, layer: nn.Module, inputs: Any, output: Tensor) -> None:
+    """GPT-2 splits query, key and value by a stored width."""
+    attention.split_size = output.chunk(3, -1)[0].shape[-1]
+
+
+def _set_head_count(attention: Any, layer: nn.Module, inputs: Any, output: Tensor) -> None:
+    """OPT reshapes by a stored number of heads."""
+    attention.num_heads = output.shape[-1] // attention.head_dim
 
 
 def model_plan(module: nn.Module) -> Plan:

@@ -1,9 +1,9 @@
-"""Optional C kernels for the aggregation rules, the codecs and the outer step, loaded with ctypes.
+"""Optional C kernels for the rules, the codecs, the outer step and serving, loaded with ctypes.
 
 ``kernels.c`` builds as a plain shared library and needs no Python headers. ctypes releases the GIL
 during each call. If the library was not built, the NumPy and torch reference implementation runs
 instead. The kernels are bitwise identical to the reference at every SIMD width, except
-``gram_fast`` and inexact sums of squares, which are only accurate to rounding.
+``gram_fast``, ``linear`` and inexact sums of squares, which are only accurate to rounding.
 
 The environment variable ``TORCHBFT_KERNELS`` selects ``off``, ``baseline``, ``avx2`` or ``avx512``.
 The default is the widest that the CPU supports.
@@ -34,7 +34,7 @@ from torchbft.tensors.kernels.round import BLOCK_LINES, RoundKernels, address_of
 from torchbft.tensors.threads import JOB_VALUES, map_in_order, thread_count
 from torchbft.tensors.workspace import scratch
 
-VERSION = 16
+VERSION = 17
 """The interface version of ``kernels.c``. A stale library with another version is ignored."""
 LEVELS = ("baseline", "avx2", "avx512")
 """SIMD levels, narrowest first: the compiler's baseline, AVX2 with FMA, and AVX-512 (F, BW, DQ,
@@ -55,6 +55,8 @@ BORDER_REFERENCES = 2
 """The most reference vectors, including zero, that the border of a Gram matrix can have."""
 _COLUMNS = 64
 """As ``COLUMNS`` in kernels.c."""
+_LINE = 16
+"""As ``LINE`` in kernels.c."""
 _ALIGNMENT = 64
 """Extra scratch bytes that let a kernel align its buffer to a cache line."""
 _MIN_THREAD_COLUMNS = 1 << 14
@@ -177,6 +179,7 @@ class Kernels:
         self._near = bind("near_centre", _I, _P, _I, _I, _I, _D, _D)
         self._apart = bind("neighbours_apart", _I, _P, _I, _I, _I, _D, _D)
         self._product = bind("product", None, _I, _P, _P, _I, _I, _I, _P)
+        self._linear = bind("linear", None, _I, _P, _L, _P, _L, _L, _P, _L)
         self._eigenpairs = bind("top_eigenpairs", None, _I, _P, _I, _I, _I, _I, _P, _P)
         self._decayed_sum = bind("decayed_sum", _I, _I, _P, _D, _P, _L, _P)
         self._stripe_indices = bind("stripe_indices", None, _P, _L, _P, _L, _P)
@@ -344,6 +347,22 @@ class Kernels:
         for part_TT in more:
             first_TT += part_TT
         return first_TT
+
+    def linear(self, x: Tensor, weight_OI: Tensor) -> Tensor | None:
+        """Return x·Wᵀ for a float32 x and a contiguous bfloat16 W, or None if they are not that."""
+        (outputs, inputs), x = weight_OI.shape, x.contiguous()
+        is_plain = type(weight_OI) is Tensor and weight_OI.is_cpu and weight_OI.is_contiguous()
+        fits = weight_OI.dtype is torch.bfloat16 and x.shape[-1] == inputs and not inputs % _LINE
+        if not (is_plain and fits and x.numel() and (first := _float32_address(x))):
+            return None
+        y, rows = x.new_empty(*x.shape[:-1], outputs), x.numel() // inputs
+
+        def run_share(start: int, stop: int) -> None:
+            weight, to = weight_OI.data_ptr() + 2 * inputs * start, y.data_ptr() + _BYTES * start
+            self._linear(self.level, first, rows, weight, stop - start, inputs, to, outputs)
+
+        _in_threads(outputs, 1 + _MIN_THREAD_VALUES // inputs, run_share)
+        return y
 
     def product(self, left_MK: Float64s, right_KN: Float64s) -> Float64s:
         """Compute ``matmul_in_order`` for matrices of matching shapes."""

@@ -362,6 +362,7 @@ TARGET static void NAME(run_mean)(const float *block, int64_t n, int64_t d, cons
 #include "bits.h"
 #include "encode.h"
 #include "step.h"
+#include "linear.h"
 
 #undef VF
 #undef VD

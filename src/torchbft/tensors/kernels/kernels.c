@@ -1,4 +1,4 @@
-/* CPU kernels for the aggregation rules, the codecs and the outer step.
+/* CPU kernels for the aggregation rules, the codecs, the outer step and serving.
  *
  * The reference implementation in tensors/exact, aggregation, compression and step defines what
  * each function computes; "bitwise identical" below means identical to it. The library uses no
@@ -16,7 +16,7 @@
 #include <immintrin.h>
 #endif
 
-#define TB_VERSION 16 /* of the interface and arithmetic; must equal kernels.VERSION */
+#define TB_VERSION 17 /* of the interface and arithmetic; must equal kernels.VERSION */
 
 #if !defined(__GNUC__)
 #error "GCC or Clang vector extensions are required; without them torchbft uses its reference code"
@@ -249,6 +249,13 @@ EXPORT void tb_gram_fast(int32_t level, const float *const *rows, int32_t points
 EXPORT void tb_product(int32_t level, const double *left, const double *right, int32_t m, int32_t k,
                        int32_t n, double *out) {
     RUN(level, product, left, right, m, k, n, out);
+}
+
+/* out (rows x outputs, with a row every stride values) = x (rows x inputs) times the transpose of a
+ * bfloat16 weight (outputs x inputs). inputs is a multiple of LINE. */
+EXPORT void tb_linear(int32_t level, const float *x, int64_t rows, const uint16_t *weight,
+                      int64_t outputs, int64_t inputs, float *out, int64_t stride) {
+    RUN(level, linear, x, rows, weight, outputs, inputs, out, stride);
 }
 
 /* For each n x n matrix, write its top eigenvalue and then the eigenvector. Bitwise identical to

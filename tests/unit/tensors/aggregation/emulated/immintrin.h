@@ -21,3 +21,7 @@
 INTRINSICS(_mm, 16)
 INTRINSICS(_mm256, 32)
 INTRINSICS(_mm512, 64)
+
+typedef uint16_t __m128i __attribute__((vector_size(16)));
+typedef uint32_t __m256i __attribute__((vector_size(32)));
+BY_LANES(_mm256_cvtepu16_epi32, __m256i, (__m128i a), a[i])
