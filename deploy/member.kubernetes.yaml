@@ -31,9 +31,9 @@ spec:
             - -c
             - |
               # Only this shell gets SIGTERM. It stops the script first, and then the node.
-              trap 'kill "$script"; wait "$script"; torchbft leave --keep-seat; exit 143' TERM
-              python train.py & script=$!
-              wait "$script" || exit
+              trap 'kill $!; wait $!; torchbft leave --keep-seat; exit 143' TERM
+              python train.py &
+              wait $! || exit
               # The node still serves the final model to slower members.
               while torchbft status --alive; do sleep 5; done
           startupProbe:  # allows half an hour for loading the model
