@@ -486,7 +486,7 @@ def batches(c):
         return own_BS
 
     served = Served(model, generator=CharacterModel(model, "abcd", 4))
-    rank = LoneRank(served, Mock(from_rank_0=from_rank_0))
+    rank = LoneRank(served, Mock(from_rank_0=from_rank_0, pace=Mock(timeout=30.0)))
     try:
         batch = replace(decode_batch(data), redundancy=0)
         rank.generate(batch) if batch.rows else rank.embed(batch)

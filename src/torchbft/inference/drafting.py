@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 
 import torch
@@ -31,7 +32,8 @@ MAX_WINDOW_TOKENS = 256
 """Drafted tokens of all texts together, each of which needs logits."""
 
 TIMEOUT_SHARE = 0.25
-"""Drafting stops after this part of the time for which the other ranks would wait."""
+"""Drafting stops after this part of the time for which the other ranks would wait. A server gives
+up on a drafter whose last step takes as long again."""
 
 MEMORY = 0.9
 """The weight that earlier drafts keep after each window."""
@@ -121,11 +123,22 @@ class BatchDrafter:
         drafted_BW, left = None, max(row.limit - len(row.tokens) for row in rows) - 1
         if self._decoding and self._drafter and left > 0:
             steps, until = min(self._window.size(len(rows)), left), time.monotonic() + self._seconds
-            drafted_BW = attempt(partial(self._decoding.draft, self._drafter.model, steps, until))
+            drafted_BW = attempt(
+                partial(self._in_time, self._decoding.draft, self._drafter.model, steps, until)
+            )
         if drafted_BW is None:
             drafted_BW, self._decoding = torch.empty(len(rows), 0, dtype=torch.int64), None
         self._drafted_BW = drafted_BW
         return drafted_BW
+
+    def _in_time(self, draft: Callable[..., Tensor], *arguments: object) -> Tensor:
+        """Leave behind a drafter that is slow, as with a long prompt, before the ranks time out."""
+        pool = ThreadPoolExecutor(1, "drafter")
+        future = pool.submit(draft, *arguments)
+        pool.shutdown(wait=False)
+        if not wait([future], 2 * self._seconds).done:
+            raise TimeoutError(f"it took over {2 * self._seconds:g} s; raise --timeout")
+        return future.result()
 
     def advance(self, tokens_BS: Tensor, keep_B: Tensor) -> None:
         """Learn which tokens were kept. The arguments are those of ``Decoding.advance``."""

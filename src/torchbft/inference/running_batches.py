@@ -61,12 +61,10 @@ class RunningBatches:
         batches, self._batches = self._batches, []
         for batch in batches:
             try:
-                tokens_BS = batch.decoding.draft(batch.model, 1)
+                self._deliver(batch, batch.decoding.draft(batch.model, 1))
+                self._keep(batch)
             except Exception as error:  # noqa: BLE001 - the model may raise anything
                 self._fail(batch, error)
-            else:
-                self._deliver(batch, tokens_BS)
-                self._keep(batch)
         return bool(batches)
 
     def _add(self, job: Job, model: Any) -> None:

@@ -355,6 +355,7 @@ def test_only_the_rank_with_a_different_shape_fails(each: Each, mode: Any) -> No
     found = each(act)
     assert "(4,)" in found[1]
     assert f"rank 1 does not count: {OTHER_OPERATION}" in found[0]
+    assert ", not all_reduce sum of float32" in found[0]
 
 
 def test_wait_raises_if_the_call_has_no_result(each: Each) -> None:

@@ -1,6 +1,7 @@
 """Drafts and batches change how long a text takes, and never the text."""
 
 from random import Random
+from threading import Event
 
 import pytest
 import torch
@@ -98,9 +99,14 @@ def test_the_window_follows_the_drafters_quality(quality):
         assert max(sizes[rounds // 2 :]) == (quality == "bad")
 
 
-def test_a_drafter_stops_when_its_time_is_up():
-    drafter = BatchDrafter(language_model("Llama"), ROWS, 0)
-    assert drafter.propose(ROWS).shape == (len(ROWS), 0)
+def test_a_drafter_stops_when_its_time_is_up_and_one_that_hangs_is_left_behind():
+    generator, released = language_model("Llama"), Event()
+    assert Decoding(generator, ROWS).draft(generator.model, 5, 0.0).shape == (len(ROWS), 0)
+    generator.model.register_forward_pre_hook(lambda *_: released.wait() and None)
+    try:
+        assert BatchDrafter(generator, ROWS, 0.4).propose(ROWS).shape == (len(ROWS), 0)
+    finally:
+        released.set()
 
 
 def test_a_draft_ends_at_its_first_invalid_token():

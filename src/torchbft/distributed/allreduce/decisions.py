@@ -88,7 +88,7 @@ def _after_commit(state: GroupState, call: Call) -> None:
             call.exclude(author, LEFT)
             state.absent += [author] if author not in state.absent else []
         elif commit.spec != spec:
-            call.exclude(author, f"{OTHER_OPERATION}: {commit.spec}, not {call.spec}")
+            call.exclude(author, f"{OTHER_OPERATION}: {commit.spec}, not {spec}")
         elif echoed.get(author, commit.digest) != commit.digest:
             call.exclude(author, RECOMMITTED)
         else:

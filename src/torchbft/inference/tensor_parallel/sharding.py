@@ -28,6 +28,7 @@ from torchbft.inference.verification.freivalds import (
 )
 from torchbft.inference.widened import widened_linear
 from torchbft.primitives.errors import PreconditionError
+from torchbft.tensors import kernels
 
 SAME_MODEL = 0.01
 """Allowed difference from the unsharded model, relative to its largest output.
@@ -101,7 +102,9 @@ class StoredLinear(nn.Module):
     def hold(self) -> None:
         """Keep the whole weight in memory."""
         if self.held is None:
-            is_small = (weight_OI := self.weight).dtype is torch.bfloat16
+            weight_OI = self.weight
+            has_kernel = kernels.active() is not None and weight_OI.is_contiguous()
+            is_small = has_kernel and weight_OI.dtype is torch.bfloat16
             self.held = weight_OI.to(weight_OI.dtype if is_small else torch.float32, copy=True)
 
     def forward(self, x: Tensor) -> Tensor:

@@ -17,8 +17,8 @@ Protocol:
        vote or echo afterwards. A member that has returned reports its vote too.
 
     ``reports.py`` has the ledger's side: a vote that f + 1 members report stands, and the others
-    fetch its parts from them. Otherwise the call goes on as in ``allreduce/machine.py``, bound to
-    the commitments that f + 1 members have echoed.
+    fetch its parts from them. Otherwise the call goes on as in ``AllReduceMachine``, bound to the
+    commitments that f + 1 members have echoed.
 
 Safety:
     If a member returns, all honest members have voted alike. A commit window closes only with the
