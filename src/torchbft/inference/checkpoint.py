@@ -56,7 +56,7 @@ class ModelFiles:
         tokenizer: The directory of its tokenizer, if that is not ``path``.
         task: The task that it was trained on, if it is not a Hugging Face model.
         identity: What a receipt states about it.
-        dtype: The dtype to compute in.
+        dtype: The dtype of the weights and of votes. Receipts are computed in float32.
         device: The device to compute on.
     """
 

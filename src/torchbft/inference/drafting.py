@@ -35,7 +35,7 @@ TIMEOUT_SHARE = 0.25
 """Drafting stops after this part of the time for which the other ranks would wait. A server gives
 up on a drafter whose last step takes as long again."""
 
-MEMORY = 0.9
+DECAY = 0.9
 """The weight that earlier drafts keep after each window."""
 
 _log = logging.getLogger(__name__)
@@ -59,7 +59,7 @@ class Window:
 
     def update(self, right: float, wrong: float) -> None:
         """Count a window's right tokens per text, and the share of texts that had a wrong one."""
-        self._right, self._wrong = MEMORY * self._right + right, MEMORY * self._wrong + wrong
+        self._right, self._wrong = DECAY * self._right + right, DECAY * self._wrong + wrong
 
 
 def valid_draft(drafted_BW: Tensor, vocabulary: int) -> Tensor:
@@ -68,7 +68,7 @@ def valid_draft(drafted_BW: Tensor, vocabulary: int) -> Tensor:
     return drafted_BW[:, : int(is_valid_W.cumprod(0).sum())]
 
 
-def attempt[T](draft: Callable[[], T]) -> T | None:
+def try_draft[T](draft: Callable[[], T]) -> T | None:
     """Return a drafter's result, or None if it fails, which must not fail the text."""
     try:
         return call_user_code(draft)
@@ -85,8 +85,10 @@ def load_drafter(served: Served, name: str, *, shards_only: bool) -> LanguageMod
     """
     own = served.generator if isinstance(served.generator, LanguageModel) else None
     if not name:
-        model = own and not (served.sharding_error or shards_only) and eight_bit_copy(own.model)
-        return LanguageModel(model, own.tokenizer) if own and model else None
+        if own is None or served.sharding_error or shards_only:
+            return None
+        model = eight_bit_copy(own.model)
+        return None if model is None else LanguageModel(model, own.tokenizer)
     reject = partial(ConfigError, where=f"--draft {name}", code="unusable-model")
     if own is None or served.sharding_error:
         what = "drafts are for a language model that is served with tensor parallelism"
@@ -123,7 +125,7 @@ class BatchDrafter:
         drafted_BW, left = None, max(row.limit - len(row.tokens) for row in rows) - 1
         if self._decoding and self._drafter and left > 0:
             steps, until = min(self._window.size(len(rows)), left), time.monotonic() + self._seconds
-            drafted_BW = attempt(
+            drafted_BW = try_draft(
                 partial(self._in_time, self._decoding.draft, self._drafter.model, steps, until)
             )
         if drafted_BW is None:

@@ -119,7 +119,10 @@ class FrontWorker:
             progress = {job: self._step(job, steps) for job, steps in active.items()}
             for job in (job for job, result in progress.items() if result is None):
                 active.pop(job).close()
-            if not (self._is_closed or self._batches.step()) and {*progress.values()} <= {False}:
+            if self._is_closed:
+                continue
+            has_generated = self._batches.step()
+            if not has_generated and {*progress.values()} <= {False}:
                 self._wake.wait(POLL_SECONDS if active else None)
 
     def _step(self, job: Job, steps: _Steps) -> bool | None:

@@ -289,7 +289,7 @@ class Served:
         encoder: Set if it embeds texts.
         generator: Set if it generates text.
         heads: Its number of attention heads, or 0 to read it from its config.
-        dtype: The dtype that it computes in.
+        dtype: The dtype of its weights, in which it also computes unless it is a ``WholeModel``.
         sharding_error: Why tensor parallelism is not possible, if the startup check found that.
         drafter: At rank 0, a cheap model that drafts tokens for tensor parallelism.
         held_until: The monotonic time until which another thread needs the whole model in memory.

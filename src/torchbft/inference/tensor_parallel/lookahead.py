@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from torchbft.features.rollouts.trainer.model_settings import declared_context
-from torchbft.inference.drafting import Window, attempt, valid_draft
+from torchbft.inference.drafting import Window, try_draft, valid_draft
 from torchbft.inference.tensor_parallel import kv_cache
 
 SAMPLING = (
@@ -56,7 +56,7 @@ class TextDrafter:
         drafted_BW = torch.full((len(ids_BT), size), -1)
         if self._model is not None:
             with torch.random.fork_rng(devices=[]):
-                new = attempt(lambda: self._continue(ids_BT, mask_BT, size))
+                new = try_draft(lambda: self._continue(ids_BT, mask_BT, size))
             if new is None:
                 self._model = None
             else:
@@ -128,7 +128,10 @@ class Lookahead:
         return type(self._output)(**{**self._output, "logits": logits})
 
     def _follows(self, inputs: Mapping[str, Any], cache: Any) -> bool:
-        """Return whether a pass begins the texts, or continues them with nothing but tokens."""
+        """Return whether a pass begins the texts, or continues them with nothing but tokens.
+
+        The first pass also gets a cache that can be cut, and fixes where the texts must end.
+        """
         given = {name for name, value in inputs.items() if value is not None and value is not False}
         mask, kept = inputs.get("attention_mask"), inputs.get("logits_to_keep", 1)
         if cache is None or "input_ids" not in given or not given <= _INPUTS or kept != 1:

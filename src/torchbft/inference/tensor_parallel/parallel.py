@@ -20,14 +20,8 @@ from torchbft.inference.eight_bits import eight_bit_copy
 from torchbft.inference.tensor_parallel import kv_cache
 from torchbft.inference.tensor_parallel.lookahead import Lookahead, TextDrafter, settings_of
 from torchbft.inference.tensor_parallel.module import GroupPeers, TensorParallelRank
-from torchbft.inference.tensor_parallel.sharding import (
-    Plan,
-)
-from torchbft.inference.tensor_parallel.thread_group import (
-    Tamper,
-    ThreadGroup,
-    ThreadRank,
-)
+from torchbft.inference.tensor_parallel.sharding import Plan
+from torchbft.inference.tensor_parallel.thread_group import Tamper, ThreadGroup, ThreadRank
 from torchbft.primitives.errors import PreconditionError
 
 
