@@ -16,8 +16,9 @@ import math
 import struct
 from collections.abc import Iterable, Sequence
 
-import numpy as np
-from numpy.typing import NDArray
+# Every view of a run imports the ledger, and `--help` must not wait for NumPy.
+lazy import numpy as np
+lazy from numpy.typing import NDArray
 
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.wire import Bytes32, Count, Wire
@@ -27,11 +28,11 @@ FEISTEL_ROUNDS = 8
 because the round function is weak. It must be even, so that both halves end on their own side.
 """
 
-_MIX_1, _MIX_2 = np.uint64(0xFF51AFD7ED558CCD), np.uint64(0xC4CEB9FE1A85EC53)
-_SHIFT = np.uint64(33)
+_MIX_1, _MIX_2 = 0xFF51AFD7ED558CCD, 0xC4CEB9FE1A85EC53
+_SHIFT = 33
 """The constants of MurmurHash3's 64-bit finalizer (Appleby 2011), which is the round function."""
 
-Words = NDArray[np.uint64]
+type Words = NDArray[np.uint64]
 
 
 class Slice(Wire, frozen=True):
