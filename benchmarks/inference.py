@@ -1,11 +1,12 @@
 """The cost of verified tensor-parallel inference, and the effect of attacks on it.
 
-    python benchmarks/inference.py [--model NAME] [--draft NAME] [--peers 4] [--json]
+    python benchmarks/inference.py [--model NAME] [--draft NAME] [--peers 4] [--delay 0.025]
     python benchmarks/inference.py --tokens 32,128 [--peers 7] [--sentences 8] [--json]
 
 The first form measures a language model, by default SmolLM2-135M: the weights that a rank holds,
 the cost of checks, and ``torchbft serve`` in both modes and under load, beside one plain process.
-``--draft`` serves it with ``--shards-only`` and that drafter.
+``--draft`` serves it with ``--shards-only`` and that drafter. ``--delay`` puts the server's ranks
+so many seconds apart, one way. It needs Linux and root.
 
 The second runs an encoder on single-threaded processes on loopback, without attackers, in three
 ways: checked, unchecked, and unchecked over gloo. ``compute_overhead`` (CPU time of all processes)
@@ -45,6 +46,7 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
+from parts.wan.network import support_error
 from simulations import collective_attacks as agents
 from simulations.collective_group import SimulatedGroup
 from support.arguments import argument_parser
@@ -311,6 +313,7 @@ def main() -> int:
     parser.add_argument("--peers", type=int, default=0)
     parser.add_argument("--model", default="", help="hub name or directory of a language model")
     parser.add_argument("--draft", default="", help="a smaller one with the same tokenizer")
+    parser.add_argument("--delay", type=float, default=0.0)
     parser.add_argument("--sentences", type=int, default=8)
     parser.add_argument("--tokens", default="", help="lengths of the encoder's inputs")
     parser.add_argument("--attacks", action="store_true")
@@ -320,12 +323,14 @@ def main() -> int:
     parser.add_argument("--plot", default="", help="image file for --detection: x.svg, x.png")
     parser.add_argument("--seed", type=int, default=0)
     options, first, host = parser.parse_args(), {}, Host()
+    if options.delay and (error := support_error(nat=False)):
+        parser.error(error)
     warnings.filterwarnings("ignore", message="rank . does not count")
     torch.set_num_threads(1)
     if not (options.detection or options.attacks or options.tokens):
         from parts.inference.serving import MODEL, measure
 
-        measured = measure(options.model or MODEL, options.peers or 4, options.draft)
+        measured = measure(options.model or MODEL, options.peers or 4, options.draft, options.delay)
         print(json.dumps(host.report() | measured, indent=None if options.json else 2))
         return 0
     if options.detection:

@@ -63,6 +63,7 @@ def costs(name: str, dtype: str) -> dict[str, Any]:
                     "messages": chat,
                     "max_tokens": limit,
                     "seed": 0,
+                    "temperature": 0,
                     **sampling,
                 }
                 for way, extra in WAYS.items():
@@ -97,7 +98,7 @@ def concurrent_costs(client: Any, server: Any, name: str, model: Any) -> dict[st
     prompts, before = tokenizer.apply_chat_template(chats, **options), time.process_time()
     model.generate(**prompts, max_new_tokens=TOKENS, do_sample=False)
     plain, ratios = time.process_time() - before, {}
-    create = partial(client.chat.completions.create, model=name, max_tokens=TOKENS)
+    create = partial(client.chat.completions.create, model=name, max_tokens=TOKENS, temperature=0)
     for way, extra in WAYS.items():
         before = cpu_seconds(server)
         with ThreadPoolExecutor(CLIENTS) as pool:

@@ -21,9 +21,8 @@ from torchbft.features.rollouts.trainer.batches import Rollouts, copy_policy
 from torchbft.features.rollouts.trainer.sampling import complete
 from torchbft.inference.decoding import Continuation, Decoding, Sampling
 from torchbft.inference.models import CharacterModel
-from torchbft.inference.tensor_parallel.sharding import Column, Row
 from torchbft.primitives import wire
-from torchbft.primitives.errors import ConfigError, PreconditionError
+from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import dump_run, parse_run
 from torchbft.pytorch.data import Feed
 from torchbft.pytorch.joining.start_state import initial_state
@@ -277,14 +276,6 @@ def test_answers_from_several_devices_are_combined(device):
     answers = [torch.ones(2, device=device), torch.full((2,), 2.0), torch.full((2,), 9.0)]
     workers = [lambda _, answer=answer: answer for answer in answers]
     assert torchbft.vote(workers, None, combine="median").answer.tolist() == [2.0, 2.0]
-
-
-def test_parallelize_rejects_a_model_on_a_device(device):
-    model = nn.Sequential(nn.Linear(8, 16), nn.GELU(), nn.Linear(16, 8))
-    options = {"heads": 4, "plan": {"*.0": Column(), "*.2": Row()}}
-    torchbft.parallelize(model, 4, **options)
-    with raises(PreconditionError, "unsupported-device"):
-        torchbft.parallelize(model.to(device), 4, **options)
 
 
 def test_generated_text_is_the_cpus(device, probes):

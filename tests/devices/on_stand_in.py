@@ -3,7 +3,9 @@
 import json
 import logging
 import runpy
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,11 +14,13 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+import tiny_models
 import torchbft
 import torchbft.rl
 from checks import raises
 from device_tasks import CPU, DATA, Classify, loss_of, small_model, small_run
 from judging_node import JudgingNode
+from sharded_models import check_generate, check_shards_from_files
 from torchbft.calibration import device as trial
 from torchbft.cli.main import main
 from torchbft.features.audit.bench import SoloMember
@@ -25,7 +29,7 @@ from torchbft.features.audit.interface import Duty
 from torchbft.features.audit.trainer.device_settings import device_warnings
 from torchbft.features.audit.trainer.replica import run_to_end
 from torchbft.features.audit.trainer.task_audits import MemberAudits
-from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.primitives.errors import ConfigError, MisuseError, PreconditionError
 from torchbft.pytorch.devices import can_fork
 from torchbft.pytorch.joining.inventory import ModelInventory
 from torchbft.pytorch.joining.start_state import materialize_
@@ -384,3 +388,23 @@ def test_a_judge_rests_after_a_second_assertion_from_an_unknown_kernel(tmp_path)
         return value
 
     assert [judge_reversed_update(tmp_path, loss)[1] for _ in range(3)] == [True, True, False]
+
+
+def test_tensor_parallelism_runs_on_cuda(tmp_path, monkeypatch):
+    covered = partial(
+        ThreadPoolExecutor, initializer=lambda: stand_in_kernels.Kernels().__enter__()
+    )
+    monkeypatch.setattr("torchbft.inference.tensor_parallel.parallel.ThreadPoolExecutor", covered)
+    check_generate("Llama", CUDA)
+    check_shards_from_files(CUDA, tmp_path)
+
+
+def test_tensor_parallelism_rejects_what_would_make_honest_ranks_differ(request):
+    parallel = torchbft.parallelize(tiny_models.build("GPT2").to(CUDA), 4)
+    with raises(PreconditionError, "cannot-generate"):
+        parallel.generate(inputs_embeds=torch.ones(1, 2, 32, device=CUDA), do_sample=True)
+    matmul = torch.backends.cuda.matmul
+    request.addfinalizer(partial(setattr, matmul, "fp32_precision", matmul.fp32_precision))
+    matmul.fp32_precision = "tf32"
+    with raises(PreconditionError, "low-matmul-precision"):
+        parallel(torch.ones(1, 2, dtype=torch.int64, device=CUDA))

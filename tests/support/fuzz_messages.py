@@ -461,7 +461,7 @@ def claims(c):
     if c.below(2):
         claim = wire.decode(data, AnswerClaim)
         data = mutated_message(replace(claim, receipt=spliced(claim.receipt, c)), c)
-    reply = wire.decode(wire.encode(signer.reply(data)), SignatureReply)
+    reply = wire.decode(wire.encode(next(signer.replies([data]))), SignatureReply)
     assert tokens == [1, 2] or not reply.signature
     return "accepted" if reply.signature else "rejected"
 

@@ -30,6 +30,11 @@ def signer_of(served, rank):
     return ReceiptSigner(offering, WholeModel(served), IDENTITY, RUN.run_id, SEATS[rank].key)
 
 
+def reply_to(signer, claim):
+    (only,) = signer.replies([claim])
+    return only
+
+
 def claim_of(signer, fields, tokens, change=lambda job: None, stated=()):
     """Return a claim with any tokens. ``change`` edits its job, and ``stated`` its receipt."""
     body = json.dumps(fields | {"receipt": True}).encode()
@@ -62,7 +67,9 @@ def serving(served, directory):
 
     signers = {rank: signer_of(served, rank) for rank in range(4)}
     channel, jobs = SimpleNamespace(seat=SEATS[0]), RequestQueue()
-    channel.send_claim = lambda rank, x: channel.on_reply(rank, wire.encode(signers[rank].reply(x)))
+    channel.send_claim = lambda rank, x: channel.on_reply(
+        rank, wire.encode(reply_to(signers[rank], x))
+    )
     jobs.put = lambda job: threading.Thread(target=_compute_alone, args=(served, job)).start()
     with ExitStack() as stack:
         worker = FrontWorker(signers[0], jobs, channel, ServingLog(directory), 60)

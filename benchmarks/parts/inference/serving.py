@@ -13,7 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
@@ -24,6 +24,7 @@ import psutil
 import torch
 import torch.distributed as dist
 import transformers
+from parts.wan.network import Link, WideAreaNetwork, address
 from support.measuring import run_ranks, scratch_directory
 
 from torchbft.inference.checkpoint import load_model, locate
@@ -36,6 +37,9 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MESSAGES = [{"role": "user", "content": "Explain why the sky is blue."}]
 STEPS, TOKENS = 15, 128
 CLIENTS, CLIENT_TOKENS = 100, 2
+TEMPERATURE = 0.8
+
+Ranks = list[psutil.Process]
 
 
 def _rank(number: int, ranks: int, store: str, folder: Path, prompt: list[int]) -> Any:
@@ -83,24 +87,29 @@ def _speed(tokens: int, seconds: float, cpu_seconds: float) -> dict[str, float]:
     }
 
 
-def plain(folder: Path, prompt: list[int]) -> tuple[dict[str, float], list[int]]:
-    """Return the speed and the tokens of ``generate`` in one process."""
+def plain(folder: Path, prompt: list[int]) -> tuple[dict[str, Any], list[int]]:
+    """Return the speeds of ``generate`` in one process, and its greedy tokens."""
     model = transformers.AutoModelForCausalLM.from_pretrained(
         folder, trust_remote_code=False, dtype=torch.float32
     )
-    generate = partial(model.generate, torch.tensor([prompt]), do_sample=False)
+    generate, speeds = partial(model.generate, torch.tensor([prompt])), {}
     generate(max_new_tokens=1)
-    wall, cpu = time.perf_counter(), time.process_time()
-    tokens = generate(max_new_tokens=TOKENS)[0, len(prompt) :].tolist()
-    return _speed(len(tokens), time.perf_counter() - wall, time.process_time() - cpu), tokens
+    sampled = {"do_sample": True, "temperature": TEMPERATURE, "top_k": 0, "min_new_tokens": TOKENS}
+    for way, options in {"plain_sampled": sampled, "plain": {"do_sample": False}}.items():
+        wall, cpu = time.perf_counter(), time.process_time()
+        tokens = generate(max_new_tokens=TOKENS, **options)[0, len(prompt) :].tolist()
+        speeds[way] = _speed(len(tokens), time.perf_counter() - wall, time.process_time() - cpu)
+    return speeds, tokens
 
 
 def _requests(
-    client: Any, server: psutil.Process, prompt: list[int], text: str, votes: bool
+    client: Any, server: Ranks, prompt: list[int], text: str, votes: bool
 ) -> dict[str, Any]:
-    def complete(redundancy: int, tokens: int) -> Any:
-        options = {"max_tokens": tokens, "extra_body": {"redundancy": redundancy}}
-        return client.completions.create(model=model, prompt=prompt, **options)
+    def complete(redundancy: int, tokens: int, temperature: float = 0) -> Any:
+        options = {"max_tokens": tokens, "extra_body": {"redundancy": redundancy}, "seed": 0}
+        return client.completions.create(
+            model=model, prompt=prompt, temperature=temperature, **options
+        )
 
     def outcome(_: int) -> str:
         try:
@@ -111,17 +120,18 @@ def _requests(
 
     model, results = client.models.list().data[0].id, {}
     full = 2 * complete(0, 1).assurance["f"] + 1
-    processes = [server, *server.children(recursive=True)]
-    for way, redundancy in (
-        {"tensor_parallel": 0} | ({"redundant": full} if votes else {})
+    ways = {"tensor_parallel": (0, 0), "tensor_parallel_sampled": (0, TEMPERATURE)}
+    for way, (redundancy, temperature) in (
+        ways | {"redundant": (full, 0)} if votes else ways
     ).items():
         wall, cpu = time.perf_counter(), cpu_seconds(server)
-        answer = complete(redundancy, TOKENS)
+        answer = complete(redundancy, TOKENS, temperature)
         used = answer.usage.completion_tokens
         results[way] = _speed(used, time.perf_counter() - wall, cpu_seconds(server) - cpu)
-        results[way]["equals_plain"] = answer.choices[0].text == text
+        if not temperature:
+            results[way]["equals_plain"] = answer.choices[0].text == text
         results[way]["outliers"] = answer.excluded
-        memory = [process.memory_info() for process in processes]
+        memory = [process.memory_info() for process in _processes(server)]
         private = max(each.rss - getattr(each, "shared", 0) for each in memory)
         results[way]["megabytes_of_largest_rank"] = round(private / 1e6)
     wall, cpu = time.perf_counter(), cpu_seconds(server)
@@ -132,7 +142,7 @@ def _requests(
     return results | {"concurrent_clients": {"statuses": statuses, **speed}}
 
 
-def measure(name: str, peers: int, draft: str) -> dict[str, Any]:
+def measure(name: str, peers: int, draft: str, delay: float) -> dict[str, Any]:
     """Run all measurements. With a smaller model to ``draft``, no rank holds the whole one."""
     transformers.utils.logging.disable_progress_bar()
     tokenizer = transformers.AutoTokenizer.from_pretrained(
@@ -144,30 +154,53 @@ def measure(name: str, peers: int, draft: str) -> dict[str, Any]:
     load_model(folder)  # imports the model's code once, before the ranks fork
     results = {"model": name, "peers": peers, "prompt_tokens": len(prompt)}
     results |= sharding_costs(folder, peers, prompt)
-    results["plain"], tokens = plain(folder, prompt)
+    speeds, tokens = plain(folder, prompt)
     text = tokenizer.decode(tokens, skip_special_tokens=True, clean_up_tokenization_spaces=False)
     options = ("--shards-only", "--draft", draft) if draft else ()
-    with running_server(name, "--peers", str(peers), *options) as (client, server, _):
-        return results | _requests(client, server, prompt, text, not draft)
+    with (
+        WideAreaNetwork(peers, Link.delay_only(delay)) if delay else nullcontext() as net,
+        running_server(name, *options, peers=peers, net=net) as (client, server, _),
+    ):
+        return results | speeds | _requests(client, server, prompt, text, not draft)
 
 
 @contextmanager
-def running_server(name: str, *options: str) -> Iterator[tuple[Any, psutil.Process, Any]]:
-    """Run ``torchbft serve``. Yield a client, the process and what it has printed."""
-    command = [sys.executable, "-m", "torchbft.cli.main", "serve", name, *options]
-    command += ["--port", "0", "--timeout", "120", "--json"]
-    with (
-        scratch_directory() as directory,
-        subprocess.Popen([*command, "--log-dir", directory], stdout=subprocess.PIPE) as server,
-    ):
-        try:
-            printed = json.loads(b"".join(takewhile(b"}\n".__ne__, server.stdout)) + b"}")
-            with openai.OpenAI(base_url=printed["base_url"], api_key="-", max_retries=0) as client:
-                yield client, psutil.Process(server.pid), printed
-        finally:
-            server.terminate()
+def running_server(
+    name: str, *options: str, peers: int = 4, net: WideAreaNetwork | None = None
+) -> Iterator[tuple[Any, Ranks, Any]]:
+    """Run ``torchbft serve``. Yield a client, the processes and what rank 0 has printed.
+
+    With ``net``, each rank has a host of its own, and this thread moves to that of rank 0.
+    """
+    with scratch_directory() as directory, ExitStack() as stack:
+        command = [sys.executable, "-m", "torchbft.cli.main", "serve", name, *options, "--json"]
+        command += [
+            "--peers",
+            str(peers),
+            "--port",
+            "0",
+            "--timeout",
+            "120",
+            "--log-dir",
+            directory,
+        ]
+        started = []
+        for rank in reversed(range(peers if net else 1)):
+            own = ["--rank", str(rank), "--meet", f"{address(0)}:7701"] if net else []
+            if net:
+                net.enter(rank)
+            process = stack.enter_context(subprocess.Popen(command + own, stdout=subprocess.PIPE))
+            stack.callback(process.terminate)
+            started.append(psutil.Process(process.pid))
+        printed = json.loads(b"".join(takewhile(b"}\n".__ne__, process.stdout)) + b"}")
+        with openai.OpenAI(base_url=printed["base_url"], api_key="-", max_retries=0) as client:
+            yield client, started, printed
 
 
-def cpu_seconds(server: psutil.Process) -> float:
+def _processes(server: Ranks) -> Ranks:
+    return [each for parent in server for each in (parent, *parent.children(recursive=True))]
+
+
+def cpu_seconds(server: Ranks) -> float:
     """Return the CPU time of all ranks."""
-    return sum(sum(each.cpu_times()[:2]) for each in (server, *server.children(recursive=True)))
+    return sum(sum(each.cpu_times()[:2]) for each in _processes(server))

@@ -99,9 +99,7 @@ def serve(
         ServingDtype,
         typer.Option(help="Dtype of the weights and of votes. All but float32 need --redundancy."),
     ] = ServingDtype.FLOAT32,
-    device: Annotated[
-        str, typer.Option(help="Device to compute on, as in cuda:0. All but cpu need --redundancy.")
-    ] = "cpu",
+    device: Annotated[str, typer.Option(help="Device to compute on, as in cuda:0.")] = "cpu",
     draft: Annotated[
         str,
         typer.Option(
@@ -212,8 +210,8 @@ def _check_options(
 
 
 def _check_placement(dtype: str, device: str, redundancy: int) -> None:
-    if not redundancy:
-        raise _conflict(f"{dtype} on {device} needs --redundancy; shards use float32 on the CPU")
+    if dtype != "float32" and not redundancy:
+        raise _conflict(f"--dtype {dtype} needs --redundancy; shards are computed in float32")
     import torch
 
     try:

@@ -69,7 +69,7 @@ def run_worker(files: ModelFiles, seat: RankIdentity, shards_only: bool) -> None
     signer = ReceiptSigner.of(offering, files, seat)
     with (
         closing(WorkerRendezvous(seat, files.session_digest)) as rendezvous,
-        rendezvous.signing(signer.reply),
+        rendezvous.signing(signer.replies),
     ):
         follow(served, rendezvous, shards_only=shards_only)
 

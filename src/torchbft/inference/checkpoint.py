@@ -70,16 +70,10 @@ class ModelFiles:
     device: str = "cpu"
 
     @property
-    def is_cpu_float32(self) -> bool:
-        """Whether the dtype and device allow tensor parallelism."""
-        return (self.dtype, torch.device(self.device).type) == ("float32", "cpu")
-
-    @property
     def session_digest(self) -> bytes:
-        """What ranks must have in common: the weights, the dtype and the possible modes."""
-        if self.is_cpu_float32:
-            return self.digest
-        return sha256("serve/redundant-only", self.digest, self.dtype.encode())
+        """What ranks must have in common: the weights, the dtype, and whether they use the CPU."""
+        is_cpu = torch.device(self.device).type == "cpu"
+        return sha256("serve/placement", self.digest, self.dtype.encode(), bytes([is_cpu]))
 
     def stamps(self) -> list[tuple[int, int]]:
         """Return the size and modification time of each file of weights."""
@@ -281,7 +275,7 @@ def load_reference(folder: Path, dtype: str = "float32") -> Any:
         return load_plain(_auto_class(home, generates=read_modules(folder) is None), home, dtype)
 
 
-def load_model(folder: Path | str, *, generates: bool = True) -> Any:
+def load_model(folder: Path | str, *, generates: bool = True, device: str = "cpu") -> Any:
     """Load a ``transformers`` model in float32, leaving the layers to be sharded on disk.
 
     ``parallelize`` then reads only the shards that a rank needs. Called directly, the model reads
@@ -291,6 +285,7 @@ def load_model(folder: Path | str, *, generates: bool = True) -> Any:
     Args:
         folder: A directory written by ``save_pretrained``.
         generates: Keep the head of a causal language model.
+        device: The device to compute on.
 
     Raises:
         ConfigError: The files are missing or damaged, or a tensor is missing or unused.
@@ -304,12 +299,12 @@ def load_model(folder: Path | str, *, generates: bool = True) -> Any:
         with register_module_parameter_registration_hook(_without_storage):
             model = auto.from_config(config, trust_remote_code=False, dtype=torch.float32)
         is_quantized = getattr(config, "quantization_config", None)
-        if reason := "it is quantized" if is_quantized else _attach_weights(model, folder):
+        if reason := "it is quantized" if is_quantized else _attach_weights(model, folder, device):
             _log.warning("the model is loaded whole, because %s", reason)
             model = load_plain(auto, folder)
         elif model.can_generate() and (folder / "generation_config.json").is_file():
             model.generation_config = transformers.GenerationConfig.from_pretrained(folder)
-    return model.eval()
+        return model.to(device).eval()
 
 
 def _without_storage(module: nn.Module, name: str, parameter: nn.Parameter) -> Any:
@@ -317,7 +312,7 @@ def _without_storage(module: nn.Module, name: str, parameter: nn.Parameter) -> A
     return None if parameter.is_meta else nn.Parameter(parameter.to("meta"), requires_grad=False)
 
 
-def _attach_weights(model: Any, folder: Path) -> str:
+def _attach_weights(model: Any, folder: Path, device: str) -> str:
     """Give a model without storage its weights. Return the reason if that is not possible."""
     places = {key: path for path in _loaded_files(folder) for key in _keys(path)}
     prefix = f"{model.base_model_prefix}."
@@ -344,7 +339,7 @@ def _attach_weights(model: Any, folder: Path) -> str:
         read = readers[id(layer.weight)]
         model.set_submodule(name, StoredLinear(read, bias, transposed=is_transposed(layer)))
     kept = {name: t for name, t in model.state_dict(keep_vars=True).items() if id(t) in readers}
-    loaded = {id(t): readers[id(t)]().to(t.dtype, copy=True) for t in kept.values()}
+    loaded = {id(t): readers[id(t)]().to(device, t.dtype, copy=True) for t in kept.values()}
     state = {name: loaded[id(tensor)] for name, tensor in kept.items()}
     model.load_state_dict(state, strict=False, assign=True)
     return ""

@@ -93,7 +93,7 @@ def load_drafter(served: Served, name: str, *, shards_only: bool) -> LanguageMod
     if own is None or served.sharding_error:
         what = "drafts are for a language model that is served with tensor parallelism"
         raise reject(what, hint="omit --draft")
-    small = Served.load(ModelFiles(name, locate(name), b"")).generator
+    small = Served.load(ModelFiles(name, locate(name), b"", device=str(own.model.device))).generator
     if not (
         isinstance(small, LanguageModel)
         and small.tokenizer.get_vocab() == own.tokenizer.get_vocab()

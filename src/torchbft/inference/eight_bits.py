@@ -10,11 +10,16 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from torchbft.inference.tensor_parallel.sharding import StoredLinear, is_transposed, shallow_copy
-from torchbft.primitives.machine import machine_memory
+from torchbft.inference.tensor_parallel.sharding import (
+    StoredLinear,
+    device_of,
+    is_transposed,
+    shallow_copy,
+)
+from torchbft.pytorch.devices import device_memory
 
 MEMORY_SHARE = 0.25
-"""The copy is not made if it would take more of the machine's memory."""
+"""The copy is not made if it would take more of its device's memory."""
 
 FEW_ROWS = 16
 """For more rows, it is faster to restore the weight and multiply in float32."""
@@ -30,7 +35,7 @@ class EightBitLinear(nn.Module):
         super().__init__()
         self._scales_O = weight_OI.abs().amax(1).float().clamp(min=1e-30) / 127
         self._codes_OI = (weight_OI / self._scales_O[:, None]).round_().to(torch.int8).contiguous()
-        self._bias_O, self._ones_O = bias_O, torch.ones(len(weight_OI), dtype=torch.bfloat16)
+        self._bias_O, self._ones_O = bias_O, torch.ones_like(self._scales_O, dtype=torch.bfloat16)
 
     @property
     def weight(self) -> Tensor:
@@ -57,10 +62,11 @@ def eight_bit_copy(model: nn.Module) -> Any:
         for name, layer in model.named_modules()
         if type(layer) in (nn.Linear, StoredLinear) or is_transposed(layer)
     }
-    if sum(layer.weight.numel() for layer in layers.values()) > MEMORY_SHARE * machine_memory():
+    memory = min((map(device_memory, {*map(device_of, layers.values())})), default=0)
+    if sum(layer.weight.numel() for layer in layers.values()) > MEMORY_SHARE * memory:
         return None
     copied = shallow_copy(model)
     for name, layer in layers.items():
         weight_OI = layer.weight.t() if is_transposed(layer) else layer.weight
-        copied.set_submodule(name, EightBitLinear(weight_OI, layer.bias))
+        copied.set_submodule(name, EightBitLinear(weight_OI.to(device_of(layer)), layer.bias))
     return copied

@@ -25,7 +25,7 @@ from torchbft.inference.receipts.signer import LISTED, ReceiptSigner, encode_cla
 from torchbft.inference.rendezvous import MAX_CLAIMS, RankIdentity
 from torchbft.inference.running_batches import RunningBatches
 from torchbft.inference.serving_log import ServingLog
-from torchbft.inference.token_scores import TokenScore, read_text
+from torchbft.inference.token_scores import TokenScore, read_texts
 from torchbft.primitives import wire
 from torchbft.primitives.errors import DecodeError, ReceiptError
 
@@ -150,7 +150,7 @@ class FrontWorker:
                 yield from self._batches.generate(job, model)
             elif isinstance(request, EmbeddingsRequest):
                 self._signer.check_embeddings(job, model, request.dimensions)
-            if job.has_scores or not job.is_drafted:
+            if not job.is_drafted or any(choice.scores_prompt for choice in job.choices):
                 yield from self._score(job, model, signs=request.receipt)
         job.assurance.workers.add(0)
         if request.receipt:
@@ -162,9 +162,11 @@ class FrontWorker:
 
     def _score(self, job: Job, model: Any, *, signs: bool) -> Iterator[bool]:
         """Read each text. Check it before signing, since a Byzantine committee may have made it."""
-        for choice in job.choices:
-            row, generator, choice.ties = choice.row, self._served.generator, []
-            for place, token, logits_V in read_text(generator, model, row, choice.scores_prompt):
+        texts = [(choice.row, choice.scores_prompt) for choice in job.choices]
+        for index, reading in read_texts(self._served.generator, model, texts):
+            choice = job.choices[index]
+            row, choice.ties = choice.row, []
+            for place, token, logits_V in reading:
                 if choice.top is not None:
                     choice.scores.append(TokenScore.of(logits_V, token, choice.top))
                 before = msgspec.structs.replace(row, tokens=row.tokens[:place])

@@ -74,7 +74,9 @@ class TextEncoder:
     modules: SentenceModules | None = None
 
     @staticmethod
-    def load(folder: Path, tokenizer_folder: Path | None = None, model: Any = None) -> TextEncoder:
+    def load(
+        folder: Path, tokenizer_folder: Path | None = None, model: Any = None, device: str = "cpu"
+    ) -> TextEncoder:
         """Load a directory of sentence-transformers or of ``save_pretrained``.
 
         ``model`` is its transformer, if that is already loaded.
@@ -87,7 +89,8 @@ class TextEncoder:
 
         modules = read_modules(folder)
         folder = modules.transformer if modules else folder
-        model = load_model(folder, generates=modules is None) if model is None else model
+        if model is None:
+            model = load_model(folder, generates=modules is None, device=device)
         tokenizer = _load_tokenizer(tokenizer_folder or folder)
         if tokenizer.pad_token is None:
             tokenizer.pad_token = tokenizer.eos_token
@@ -314,10 +317,10 @@ class Served:
                 served.model.to(files.device, getattr(torch, files.dtype))
             served.dtype = files.dtype
             return served
-        if not files.is_cpu_float32:
+        if files.dtype != "float32":
             with library_errors(files.device, hint):
                 whole = load_reference(files.path, files.dtype).to(files.device)
-        encoder = TextEncoder.load(files.path, files.tokenizer, whole)
+        encoder = TextEncoder.load(files.path, files.tokenizer, whole, files.device)
         model: Any = encoder.model
         with library_errors(files.path, "serve an encoder or a causal language model"):
             _ = encoder.width

@@ -10,7 +10,7 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -382,7 +382,7 @@ class WorkerRendezvous(_Rendezvous):
         self._loop.call_later(HELLO_SECONDS, self._send_hello)
 
     @contextmanager
-    def signing(self, reply: Callable[[bytes], object]) -> Iterator[None]:
+    def signing(self, replies: Callable[[list[bytes]], Iterable[object]]) -> Iterator[None]:
         """Reply to rank 0's claims on a thread, whether or not this rank is in a session."""
         is_over = False
 
@@ -392,9 +392,11 @@ class WorkerRendezvous(_Rendezvous):
                     self._changed.wait_for(lambda: self._claims or is_over)
                     if is_over:
                         return
-                    claim = self._claims.popleft()
-                data = RECEIPT + encode(reply(claim))
-                self._loop.call_soon_threadsafe(self._channel.send, FRONT, data)
+                    claims = [*self._claims]
+                    self._claims.clear()
+                for reply in replies(claims):
+                    data = RECEIPT + encode(reply)
+                    self._loop.call_soon_threadsafe(self._channel.send, FRONT, data)
 
         (thread := threading.Thread(target=serve, name="signer", daemon=True)).start()
         try:

@@ -15,6 +15,7 @@ from torch import Tensor
 from torchbft.inference.decoding import Continuation, Decoding
 from torchbft.inference.jobs import Job, TextPiece
 from torchbft.inference.models import Generator
+from torchbft.inference.token_scores import TokenScore
 
 
 @dataclass(eq=False)
@@ -83,11 +84,13 @@ class RunningBatches:
 
     def _deliver(self, batch: _Batch, tokens_BS: Tensor) -> None:
         for row, (job, number) in enumerate(batch.rows if tokens_BS.numel() else ()):
-            choice = job.choices[number]
+            choice, token = job.choices[number], int(tokens_BS[row])
             try:
-                if self._is_tie(choice.row, batch.decoding.logits_BV[row]):
+                if self._is_tie(choice.row, logits_V := batch.decoding.logits_BV[row]):
                     choice.ties.append(len(choice.row.tokens))
-                if piece := choice.accept(int(tokens_BS[row]), self._generator):
+                if choice.top is not None and not choice.scores_prompt:
+                    choice.scores.append(TokenScore.of(logits_V, token, choice.top))
+                if piece := choice.accept(token, self._generator):
                     job.emit(TextPiece(number, piece))
             except Exception as error:  # noqa: BLE001 - so may the tokenizer
                 self._errors[job] = error

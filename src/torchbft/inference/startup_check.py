@@ -22,6 +22,7 @@ from torchbft.inference.tensor_parallel.parallel import parallelize
 from torchbft.inference.tensor_parallel.sharding import StoredLinear
 from torchbft.inference.user_code import call_user_code
 from torchbft.primitives.errors import TorchbftError
+from torchbft.pytorch.devices import device_memory
 
 _log = logging.getLogger(__name__)
 
@@ -39,12 +40,13 @@ def check_served(served: Served, files: ModelFiles, peers: int, memory: int) -> 
     Raises:
         ConfigError: The model fails, or its outputs are not those of ``transformers``.
     """
-    error = "" if files.is_cpu_float32 else "tensor parallelism needs float32 on the CPU"
+    error = "" if files.dtype == "float32" else "tensor parallelism needs float32"
     if files.task:
         return replace(served, sharding_error=error)
     plain = served.model
     stored = [layer.weight.numel() for layer in plain.modules() if isinstance(layer, StoredLinear)]
     size = 4 * (sum(stored) + sum(weight.numel() for weight in plain.parameters()))
+    memory = min(memory, device_memory(torch.device(files.device)) // 2)
     fits = 2 * size <= memory  # the plain model, and the shards of all ranks
     with library_errors(files.path, "see the tested models in docs/reference/serving.md"):
         if stored and fits:

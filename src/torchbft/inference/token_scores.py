@@ -1,28 +1,32 @@
 """Read a finished text in one teacher-forced pass, as a learner reads a rollout.
 
-Shapes: V vocabulary, K most likely tokens.
+Shapes: B texts, T tokens, V vocabulary, K most likely tokens.
 """
 
 from __future__ import annotations
 
 import copy
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from torchbft.features.rollouts.trainer.sampling import forward
+from torchbft.features.rollouts.trainer.sampling import forward, padded
 from torchbft.inference.decoding import PREFILL_TOKENS, Continuation
 from torchbft.inference.models import Generator, LanguageModel, Served
 from torchbft.inference.tensor_parallel.sharding import StoredLinear
+from torchbft.inference.user_code import call_user_code
 from torchbft.inference.widened import widen_
+from torchbft.primitives.errors import UserCodeError
 from torchbft.primitives.wire import Count, Wire
 
 MIN_LOG_PROB = -9999.0
 """What the OpenAI API reports for an impossible token."""
+MAX_PADDING = 1.5
+"""Texts share a pass if the longest is at most so many times as long as the shortest."""
 HOLD_SECONDS = 60.0
 """How long a rank that also has shards keeps the whole model after using it."""
 
@@ -112,12 +116,69 @@ def forced_logits(
         yield from logits[0, : max(keep, 0)].cpu()
 
 
+Reading = Iterator[tuple[int, int, Tensor]]
+"""Each token's position, id and logits. Positions in the prompt are negative."""
+
+
 def read_text(
     generator: Generator, model: nn.Module, row: Continuation, with_prompt: bool
-) -> Iterator[tuple[int, int, Tensor]]:
-    """Yield each token's position, id and logits. Positions in the prompt are negative."""
-    tokens, start = row.prompt + row.tokens, 1 if with_prompt else len(row.prompt)
-    for index, logits_V in enumerate(forced_logits(generator, model, tokens, start), start):
+) -> Reading:
+    """Read one text. Raises ValueError if the logits contain NaN or Inf."""
+    start = _first_scored(row, with_prompt)
+    return _reading(row, start, forced_logits(generator, model, row.prompt + row.tokens, start))
+
+
+def read_texts(
+    generator: Generator, model: nn.Module, texts: Sequence[tuple[Continuation, bool]]
+) -> Iterator[tuple[int, Reading]]:
+    """Like ``read_text``, but short texts share a pass. Yield each index, the shortest text first.
+
+    An error is raised only by the reading of the text that causes it.
+    """
+    groups: list[list[int]] = []
+    for index in sorted(range(len(texts)), key=lambda index: texts[index][0].length):
+        length, last = texts[index][0].length, groups[-1] if groups else []
+        fits = last and (len(last) + 1) * length <= PREFILL_TOKENS
+        if fits and length <= MAX_PADDING * texts[last[0]][0].length:
+            last.append(index)
+        else:
+            groups.append([index])
+    for group in groups:
+        own = [texts[index] for index in group]
+        shares = len(own) > 1 and isinstance(generator, LanguageModel)
+        readings = _read_together(model, own) if shares else None
+        yield from zip(
+            group, readings or (read_text(generator, model, *x) for x in own), strict=True
+        )
+
+
+@torch.no_grad()
+def _read_together(
+    model: nn.Module, texts: Sequence[tuple[Continuation, bool]]
+) -> list[Reading] | None:
+    """Return None if the pass fails, which any of the texts may have caused."""
+    starts = [_first_scored(*text) for text in texts]
+    tokens_BT, first = padded([(*row.prompt, *row.tokens) for row, _ in texts]), min(starts)
+    try:
+        keep = max(1, tokens_BT.shape[1] - first)
+        logits_BTV = call_user_code(lambda: forward(model, tokens_BT[:, :-1], keep)[0].cpu())
+    except UserCodeError:
+        return None
+    if not logits_BTV.amax(2).isfinite().all():
+        return None
+    return [
+        _reading(row, start, logits_TV[start - first : row.length - first])
+        for (row, _), start, logits_TV in zip(texts, starts, logits_BTV, strict=True)
+    ]
+
+
+def _first_scored(row: Continuation, with_prompt: bool) -> int:
+    return 1 if with_prompt else len(row.prompt)
+
+
+def _reading(row: Continuation, start: int, logits: Iterable[Tensor]) -> Reading:
+    tokens = row.prompt + row.tokens
+    for index, logits_V in enumerate(logits, start):
         if not logits_V.max().isfinite():
             raise ValueError("the model's logits contain NaN or Inf")
         yield index - len(row.prompt), tokens[index], logits_V

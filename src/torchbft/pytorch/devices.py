@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from torchbft.primitives.machine import machine_memory
 from torchbft.tensors.dtensors import is_dtensor
 
 
@@ -38,6 +39,13 @@ def accelerator_types(model: nn.Module) -> set[str]:
 def _compute_device(parameter: Any) -> torch.device:
     is_offloaded = is_dtensor(parameter) and parameter.is_cpu
     return torch.device(parameter.device_mesh.device_type if is_offloaded else parameter.device)
+
+
+def device_memory(device: torch.device) -> int:
+    """Return the bytes of a device's memory. The CPU and Apple's GPUs use the machine's."""
+    if device.type in ("cuda", "xpu"):
+        return int(torch.get_device_module(device).get_device_properties(device).total_memory)
+    return machine_memory()
 
 
 def offloaded_shards(model: nn.Module) -> set[Tensor]:

@@ -2,6 +2,7 @@
 
 from random import Random
 from threading import Event
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -14,9 +15,10 @@ from torchbft.inference.checkpoint import find_model
 from torchbft.inference.decoding import Continuation, Decoding, Sampling
 from torchbft.inference.drafting import BatchDrafter, load_drafter, valid_draft
 from torchbft.inference.eight_bits import eight_bit_copy
-from torchbft.inference.jobs import Choice, Job
-from torchbft.inference.models import LanguageModel, Served
+from torchbft.inference.jobs import Assurance, Choice, Job
+from torchbft.inference.models import CharacterModel, LanguageModel, Served
 from torchbft.inference.running_batches import RunningBatches
+from torchbft.inference.serving import Batch, ServingRank
 from torchbft.primitives.errors import ConfigError
 
 pytestmark = pytest.mark.slow  # importing the library takes several seconds
@@ -220,3 +222,17 @@ def test_a_request_joins_a_running_batch_and_a_failing_one_harms_no_other(kind):
         batches.step()
     assert [row.tokens for row in rows[:3]] == [alone(generator, row) for row in ROWS]
     assert (failed, max(sizes)) == (["3"], 3)
+
+
+def test_a_vote_delivers_its_first_token_alone():
+    model = torch.nn.Embedding.from_pretrained(torch.eye(4).roll(1, 1))
+    served = Served(model, generator=CharacterModel(model, "abcd", 4))
+    rank, sizes = ServingRank(served, Mock(from_rank_0=lambda x: x, pace=Mock(timeout=30.0))), []
+    rank._vote = lambda compute, *_: (compute(model), Assurance())
+
+    def on_round(tokens_BS, assurance):
+        sizes.append(tokens_BS.shape[1])
+        return [sum(sizes) < 20]
+
+    rank.generate(Batch(3, [Continuation([0], 20)]), on_round)
+    assert sizes == [1, 16, 3]

@@ -22,7 +22,7 @@ from safetensors.torch import load_file, save_file
 import receipt_ranks
 import tiny_models
 from checks import raises
-from receipt_ranks import IDENTITY, RUN, SEATS, claim_of, serving, signer_of
+from receipt_ranks import IDENTITY, RUN, SEATS, claim_of, reply_to, serving, signer_of
 from torchbft import ReceiptError, verify_receipt
 from torchbft.cli.main import main
 from torchbft.inference.checkpoint import find_model
@@ -85,7 +85,7 @@ def test_rank_0_can_change_no_field_before_or_after_signing(tiny_server, answer,
     assert {*OTHER, "model", "signatures"} == {*Receipt.__struct_fields__}
     signer, receipt = tiny_server.signers[1], answer["receipt"]
     claim = claim_of(signer, CHAT | {"nonce": "once"}, receipt["tokens"], stated=stated)
-    assert bool(signer.reply(claim).signature) == (not stated)
+    assert bool(reply_to(signer, claim).signature) == (not stated)
     if stated:
         with pytest.raises(ReceiptError):
             verify_receipt(RUN, ASK | CHAT, forged(answer, [0], **stated))
@@ -115,17 +115,50 @@ def forged(answer, ranks, **stated):
 def test_the_answer_to_another_request_is_neither_signed_nor_accepted(tiny_server, other):
     reply = tiny_server.client.chat.completions.create(**ASK, **CHAT | other)
     signer = tiny_server.signers[1]
-    assert not signer.reply(claim_of(signer, CHAT, reply.receipt["tokens"])).signature
+    assert not reply_to(signer, claim_of(signer, CHAT, reply.receipt["tokens"])).signature
     with raises(ReceiptError, "receipt-request"):
         verify_receipt(RUN, ASK | CHAT, reply)
+
+
+def test_waiting_claims_share_a_pass_and_are_judged_apart(tiny_server):
+    signer, claims, passes = tiny_server.signers[1], [b"garbage"], []
+    for prompt, change in (("abcd", 0), ("efghi", 1), ("jklmno", 0), ("p" * 60, 0)):
+        fields = {"prompt": prompt, "max_tokens": 4, "temperature": 0}
+        (tokens,) = tiny_server.client.completions.create(**ASK, **fields).receipt["tokens"]
+        claims.append(claim_of(signer, fields, [[*tokens[:-1], (tokens[-1] + change) % 256]]))
+    alone = [reply_to(signer, claim) for claim in claims]
+    with (
+        signer.model.using(holds=False) as model,
+        model.register_forward_hook(lambda *call: passes.append(len(call[-1].logits))),
+    ):
+        assert {*signer.replies(claims)} == {*alone}
+    assert [bool(reply.signature) for reply in alone] == [False, True, False, True, True]
+    assert passes == [3, 1]
+
+
+def test_a_text_that_breaks_the_model_fails_no_other_claim(tiny_server):
+    signer, claims = tiny_server.signers[1], []
+    for prompt in ([1, 2], [3, 4]):
+        fields = {"prompt": prompt, "max_tokens": 2, "temperature": 0}
+        tokens = tiny_server.client.completions.create(**ASK, **fields).receipt["tokens"]
+        claims.append(claim_of(signer, fields, tokens))
+
+    def fail(module, args, inputs):
+        assert not (inputs["input_ids"][:, 0] == 1).any()
+
+    with (
+        signer.model.using(holds=False) as model,
+        model.register_forward_pre_hook(fail, with_kwargs=True),
+    ):
+        assert [bool(reply.signature) for reply in signer.replies(claims)] == [False, True]
 
 
 def test_a_signer_decodes_the_tokens_and_checks_the_models_name(tiny_server, answer):
     signer, tokens = tiny_server.signers[1], answer["receipt"]["tokens"]
     claim = claim_of(signer, CHAT, tokens, lambda job: setattr(job.choices[0], "text", "Yes"))
-    assert not signer.reply(claim).signature
+    assert not reply_to(signer, claim).signature
     posing = dataclasses.replace(signer, offering=dataclasses.replace(signer.offering, name="big"))
-    assert not signer.reply(claim_of(posing, CHAT | {"model": "big"}, tokens)).signature
+    assert not reply_to(signer, claim_of(posing, CHAT | {"model": "big"}, tokens)).signature
 
 
 @pytest.mark.parametrize("error", [0, 0.01, math.nan])
@@ -141,7 +174,7 @@ def test_wrong_numbers_are_not_signed(tiny_server, error):
 
     echo = {"prompt": [1, 2], "max_tokens": 0, "echo": True, "logprobs": 1}
     for claim in claim_of(signer, {"input": "a"}, [], embed), claim_of(signer, echo, [[]], score):
-        assert bool(signer.reply(claim).signature) == (error == 0)
+        assert bool(reply_to(signer, claim).signature) == (error == 0)
 
 
 @pytest.mark.parametrize(("day", "is_signed"), [(2, True), (1, False), (3, False)])
@@ -151,7 +184,7 @@ def test_rank_0_cannot_choose_the_date_of_a_template(tiny_server, monkeypatch, d
     signer = dataclasses.replace(tiny_server.signers[1], clock=lambda: 1.5 * 86400)
     fields = CHAT | {"logit_bias": {256: 100}}
     claim = claim_of(signer, fields, [[256]], lambda job: setattr(job, "day", date(1970, 1, day)))
-    assert bool(signer.reply(claim).signature) == is_signed
+    assert bool(reply_to(signer, claim).signature) == is_signed
 
 
 @pytest.mark.parametrize(
@@ -227,7 +260,8 @@ def test_rank_0_does_not_sign_a_wrong_result_of_a_session(tiny_server, monkeypat
         job.emit(None)
 
     monkeypatch.setattr(receipt_ranks, "_compute_alone", compute_wrongly)
-    monkeypatch.setattr(type(tiny_server.signers[1]), "_check", lambda *_: None)  # it colludes
+    others = "torchbft.inference.receipts.signer._Check.attempt"
+    monkeypatch.setattr(others, lambda *_: pytest.fail("rank 0 asked for a signature"))
     client, extra = tiny_server.client, {"receipt": True, "redundancy": 1}
     for route, fields in (
         (client.completions, {"prompt": "a", "max_tokens": 1}),
@@ -292,7 +326,7 @@ def test_a_near_tie_is_listed_and_contradicts_nothing(tmp_path):
     signer = signer_of(served, 1)
     for token, ties, is_signed in (1, [0], True), (1, [], False), (0, [], False), (2, [0], False):
         claim = claim_of(signer, fields, [[token]], stated={"ties": [ties]})
-        assert bool(signer.reply(claim).signature) == is_signed
+        assert bool(reply_to(signer, claim).signature) == is_signed
     with serving(served, tmp_path) as server:
         first = server.client.completions.create(**ASK, **fields).model_dump()
     second = forged(first | {"choices": [{"text": "b"}]}, [0, 1], tokens=[[1]])

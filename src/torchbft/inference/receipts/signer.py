@@ -1,7 +1,8 @@
 """A member's check of an answer before it signs the receipt.
 
 It trusts nothing from rank 0. It parses, templates and tokenizes the client's request, decodes the
-claimed tokens, builds the response, and reads the text once with its own model.
+claimed tokens, builds the response, and reads the text once with its own model. The texts of all
+claims that are waiting share passes.
 
 Shapes: B texts, E embedding width.
 """
@@ -11,9 +12,11 @@ from __future__ import annotations
 import dataclasses
 import logging
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -26,7 +29,7 @@ from torchbft.inference.receipts import format as receipts
 from torchbft.inference.receipts.collection import MAX_REASON, SignatureReply
 from torchbft.inference.receipts.format import SIGN_DOMAIN, ModelIdentity, Receipt
 from torchbft.inference.rendezvous import RankIdentity
-from torchbft.inference.token_scores import TokenScore, WholeModel, read_text
+from torchbft.inference.token_scores import Reading, TokenScore, WholeModel, read_texts
 from torchbft.inference.user_code import call_user_code
 from torchbft.primitives import wire
 from torchbft.primitives.errors import DecodeError, ReceiptError, TorchbftError
@@ -62,6 +65,31 @@ class AnswerClaim(wire.Wire, frozen=True):
     body: bytes
     scores: list[list[TokenScore]]
     embeddings: bytes
+
+
+@dataclass
+class _Check:
+    """A signer's progress with one claim.
+
+    Attributes:
+        digest: What it would sign.
+        unread: An entry for each text that the model has yet to read.
+        reason: Why it rejects the claim.
+    """
+
+    digest: bytes = bytes(32)
+    unread: list[Choice] = field(default_factory=list)
+    reason: str | None = None
+
+    @property
+    def is_over(self) -> bool:
+        return self.reason is not None or not self.unread
+
+    def attempt(self, step: Callable[[], None]) -> None:
+        try:
+            call_user_code(step)
+        except TorchbftError as error:
+            self.reason = printable(str(error))[:MAX_REASON]
 
 
 @dataclass(frozen=True)
@@ -125,21 +153,36 @@ class ReceiptSigner:
             signatures={},
         )
 
-    def reply(self, data: bytes) -> SignatureReply:
-        """Check an untrusted ``AnswerClaim``, and sign it or give a reason. Never raises."""
-        digest = bytes(32)
-        try:
-            claim = wire.decode(data, AnswerClaim, limit=wire.MAX_CONTROL_BYTES)
-            stated = decode_json(claim.receipt, Receipt)
-            digest = stated.digest
-            call_user_code(lambda: self._check(stated, claim))
-        except (TorchbftError, msgspec.DecodeError) as error:
-            _log.warning("not signing an answer: %s", reason := printable(str(error))[:MAX_REASON])
-            return SignatureReply(digest, b"", reason)
-        return SignatureReply(digest, self.key.sign(SIGN_DOMAIN, digest), "")
+    def replies(self, claims: Sequence[bytes]) -> Iterator[SignatureReply]:
+        """Check untrusted ``AnswerClaim``s, and sign each or give a reason. Never raises."""
+        checks, generator = [_Check() for _ in claims], self.offering.served.generator
+        with ExitStack() as held, self.model.using(holds=False) as model:
+            for check, data in zip(checks, claims, strict=True):
+                check.attempt(partial(self._rebuild, check, data, held))
+                if check.is_over:
+                    yield self._reply(check)
+            texts = [(check, choice) for check in checks for choice in check.unread]
+            rows = [(choice.row, choice.scores_prompt) for _, choice in texts]
+            for index, reading in read_texts(generator, model, rows) if generator else ():
+                check, choice = texts[index]
+                if not check.is_over:
+                    check.attempt(partial(self._check_text, choice, reading))
+                    check.unread.pop()
+                    if check.is_over:
+                        yield self._reply(check)
+
+    def _reply(self, check: _Check) -> SignatureReply:
+        if check.reason is None:
+            return SignatureReply(check.digest, self.key.sign(SIGN_DOMAIN, check.digest), "")
+        _log.warning("not signing an answer: %s", check.reason)
+        return SignatureReply(check.digest, b"", check.reason)
 
     @torch.no_grad()
-    def _check(self, stated: Receipt, claim: AnswerClaim) -> None:
+    def _rebuild(self, check: _Check, data: bytes, held: ExitStack) -> None:
+        """Check all of a claim except its texts' tokens and scores."""
+        claim = wire.decode(data, AnswerClaim, limit=wire.MAX_CONTROL_BYTES)
+        stated = decode_json(claim.receipt, Receipt)
+        check.digest = stated.digest
         _require_equal(stated.model, self.identity, "model's ")
         request, served = api.parse(claim.body, api.KINDS[stated.kind]), self.offering.served
         _require(request.receipt, "the request asks for no receipt")
@@ -154,18 +197,16 @@ class ReceiptSigner:
             values = tensor_from_bytes(memoryview(bytearray(claim.embeddings)), torch.float32)
             job.embeddings = values.view(job.tokens.shape[1], served.encoder.width)
         _require_equal(stated, self.describe(job, request, claim.body))
-        with self.model.using(holds=request.redundancy != 0) as model:
-            for choice in job.choices:
-                self._check_text(choice, model)
-            if isinstance(request, api.EmbeddingsRequest):
-                self.check_embeddings(job, model, request.dimensions)
+        model = held.enter_context(self.model.using(holds=request.redundancy != 0))
+        if isinstance(request, api.EmbeddingsRequest):
+            self.check_embeddings(job, model, request.dimensions)
+        check.unread = [*job.choices]
 
-    def _check_text(self, choice: Choice, model: Any) -> None:
-        generator, tolerance = self.offering.served.generator, self.tolerance
-        assert generator is not None
+    def _check_text(self, choice: Choice, reading: Reading) -> None:
+        tolerance = self.tolerance
         row, scores, ties = choice.row, iter(choice.scores), {*choice.ties}
         _require(choice.ties == sorted(ties & {*range(len(row.tokens))}), "the ties are malformed")
-        for place, token, logits_V in read_text(generator, model, row, choice.scores_prompt):
+        for place, token, logits_V in reading:
             if choice.top is not None:
                 is_right = next(scores).is_close(logits_V, token, choice.top, tolerance)
                 _require(is_right, f"the log probabilities of token {place} are not the model's")

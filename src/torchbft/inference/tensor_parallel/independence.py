@@ -69,7 +69,7 @@ def _kind(name: str) -> str:
 
 def _run(module: Any) -> bool:
     """Return whether the model ran on a few tokens."""
-    ids = torch.arange(TOKENS)[None] + 1
+    ids = torch.arange(TOKENS, device=next(module.parameters()).device)[None] + 1
     try:
         call_user_code(lambda: module(input_ids=ids, use_cache=False))
     except UserCodeError:

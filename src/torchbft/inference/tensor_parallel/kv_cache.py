@@ -174,9 +174,9 @@ def pack(keys_BHTD: Tensor, values_BHTD: Tensor) -> Tensor:
     return torch.cat([keys_BHTD, values_BHTD], -1).transpose(0, 1)
 
 
-def unpack(entries_HBTE: Tensor, key_width: int) -> tuple[Tensor, Tensor]:
-    """Invert ``pack``."""
-    entries_BHTE = entries_HBTE.transpose(0, 1).float()
+def unpack(entries_HBTE: Tensor, like: Tensor) -> tuple[Tensor, Tensor]:
+    """Invert ``pack``, given any keys of the same width and on the right device."""
+    entries_BHTE, key_width = entries_HBTE.transpose(0, 1).float().to(like.device), like.shape[-1]
     return entries_BHTE[..., :key_width], entries_BHTE[..., key_width:]
 
 

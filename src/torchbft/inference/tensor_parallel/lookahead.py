@@ -1,5 +1,7 @@
 """Drafts for the ``generate`` of ``transformers``, which still chooses every token itself.
 
+Tokens are chosen on the host, whose generator gives every rank the same noise.
+
 ``generate`` asks for one token's logits at a time. ``Lookahead`` answers from a checked pass over a
 drafted window (``inference/drafting.py``), for as long as ``generate`` chooses the drafted tokens.
 
@@ -112,7 +114,8 @@ class Lookahead:
         cache: Any = next((inputs[name] for name in kv_cache.NAMES if name in inputs), None)
         if args or not self._follows(inputs, cache):
             return self._checked(*args, **inputs)
-        ids_BT, expected = inputs["input_ids"], self._drafted_BW[..., self._used : self._used + 1]
+        ids_BT = inputs["input_ids"].cpu()
+        expected = self._drafted_BW[..., self._used : self._used + 1]
         self._ids_BT = torch.cat([self._ids_BT, ids_BT], -1)
         if torch.equal(ids_BT, expected):
             self._used += 1
@@ -152,15 +155,15 @@ class Lookahead:
         size = int(min(self._window.size(texts), self._end - length - 1))
         mask_BT, drafted_BW = inputs.get("attention_mask"), self._ids_BT[:, :0]
         if size > 0:
-            mask = torch.ones_like(self._ids_BT) if mask_BT is None else mask_BT
+            mask = torch.ones_like(self._ids_BT) if mask_BT is None else mask_BT.cpu()
             drafted_BW = self._propose(self._ids_BT, mask, size)
         self._drafted_BW = drafted_BW = valid_draft(drafted_BW, self._vocabulary)
-        size = drafted_BW.shape[1]
-        longer = {"input_ids": torch.cat([inputs["input_ids"], drafted_BW], 1)}
+        size, device = drafted_BW.shape[1], inputs["input_ids"].device
+        longer = {"input_ids": torch.cat([inputs["input_ids"], drafted_BW.to(device)], 1)}
         if mask_BT is not None:
             longer["attention_mask"] = nn.functional.pad(mask_BT, (0, size), value=1)
         for name in (name for name in _POSITIONS if inputs.get(name) is not None):
-            later = inputs[name][..., -1:] + 1 + torch.arange(size)
+            later = inputs[name][..., -1:] + 1 + torch.arange(size, device=device)
             longer[name] = torch.cat([inputs[name], later], -1)
         kept = {"logits_to_keep": size + 1} if "logits_to_keep" in inputs else {}
         self._output = self._checked(**inputs | longer | kept)

@@ -74,6 +74,7 @@ from torchbft.inference.verification.freivalds import concat_shards
 from torchbft.primitives.digests import DIGEST_BYTES, sha256
 from torchbft.primitives.errors import HaltError, PreconditionError, TorchbftError, UserCodeError
 from torchbft.primitives.faults import FaultModel
+from torchbft.pytorch.devices import tf32_operators
 from torchbft.tensors.workspace import pooled_empty
 
 RIGHT, WRONG, MISSING = range(3)
@@ -296,8 +297,8 @@ class _Pass:
     segments: list[_Segment] = field(default_factory=list)
     segment: _Segment | None = None
     """The open segment between a column and a row layer, where the ranks' values differ."""
-    stored: dict[int, tuple[_Segment | Tensor, int]] = field(default_factory=dict)
-    """By cache layer: its segment, or its entries if it is not sharded, and the width of a key."""
+    stored: dict[int, tuple[_Segment | Tensor, Tensor]] = field(default_factory=dict)
+    """By cache layer: its segment, or its entries if it is not sharded, and this rank's keys."""
 
     def recorded_steps(self) -> Iterator[Any]:
         """Yield the recorded steps. A request for more means that the pass failed there."""
@@ -306,7 +307,7 @@ class _Pass:
 
     def column(self, layer: ShardedLayer, x: Tensor) -> Tensor:
         """Compute this rank's shard of a column layer."""
-        sent = layer.part(self.heads).multiply(x)
+        sent = layer.multiply(self.heads, x)
         self.segment = self.segment or _Segment()
         self.steps.append((_SavedTensor(x), self.segment, self.segment.units))
         self.segment.own.append(_SavedTensor(sent))
@@ -316,18 +317,18 @@ class _Pass:
     def store(self, index: int, keys: Tensor, values: Tensor) -> Any:
         """Record this rank's new cache entries. A ``kv_cache.Intercept``."""
         entries = kv_cache.pack(keys, values)
-        self.stored[index] = self.segment or entries, keys.shape[-1]
+        self.stored[index] = self.segment or entries, keys
         if self.segment is None:
             return (), keys, values
-        self.segment.cached = entries
+        self.segment.cached = entries.cpu()
         return self.heads, keys, values
 
     def extend(self, cache: Any) -> None:
         """Append the new entries of all heads to ``cache``."""
-        for index, (entries, key_width) in self.stored.items():
+        for index, (entries, keys) in self.stored.items():
             if isinstance(entries, _Segment):
                 entries = entries.entries(self.sharding.workers, self.sharding)
-            cache.update(*kv_cache.unpack(entries, key_width), index)
+            cache.update(*kv_cache.unpack(entries, keys), index)
 
     def row(self, layer: ShardedLayer, x: Tensor) -> Tensor:
         """Compute this rank's partial sum, all-gather the others', and return the total."""
@@ -342,7 +343,7 @@ class _Pass:
         if self.checked:
             segment.activations = torch.cat([saved.get().reshape(-1) for saved in segment.own])
             pieces["digest"] = self.peers.show(segment.activations)
-        pieces["partial"] = layer.part(self.heads).multiply(x)
+        pieces["partial"] = layer.multiply(self.heads, x)
         if (entries := segment.cached) is not None:
             size = len(entries) // len(self.heads) * self.sharding.max_heads
             pieces["cache"] = pieces["partial"].new_zeros(size, *entries.shape[1:])
@@ -436,16 +437,17 @@ class _Replay:
         if self.segment is None:
             return (), keys, values
         claimed = self.segment.entries(self.authors, self.sharding)
-        if not kv_cache.is_close(claimed, kv_cache.pack(keys, values), self.cache_tolerance):
+        computed = kv_cache.pack(keys, values).cpu()
+        if not kv_cache.is_close(claimed, computed, self.cache_tolerance):
             raise _WrongProduct("in the key-value cache")
-        return self.heads, *kv_cache.unpack(claimed, keys.shape[-1])
+        return self.heads, *kv_cache.unpack(claimed, keys)
 
     def _check_pending(self) -> None:
         """Check the pending products of one input, such as query, key and value, together."""
         if self.pending:
             layers, (x, *_), sent = zip(*self.pending, strict=True)
             self.pending = []
-            if not self.accepts(layers, self.heads, x, sent):
+            if not self.accepts(layers, self.heads, x.cpu(), sent):
                 raise _WrongProduct("in a column layer")
 
     def _read(
@@ -461,7 +463,7 @@ class _Replay:
         """Check the authors' partial sums, and return the recorded total."""
         self._check_pending()
         rows, result = next(self.steps)
-        start = 0
+        x, start = x.cpu(), 0
         for author in self.authors:
             heads = self.sharding.heads_of(author)
             width = layer.inputs // layer.heads * len(heads)
@@ -547,7 +549,7 @@ class TensorParallelRank:
                 hint="call parallelize again",
                 code="weights-changed",
             )
-        if self._checked and torch.get_float32_matmul_precision() != "highest":
+        if self._checked and _has_low_precision():
             raise PreconditionError(
                 "verification needs full float32 matmul precision",
                 hint='call torch.set_float32_matmul_precision("highest")',
@@ -732,9 +734,10 @@ class TensorParallelRank:
         for expected, actual in zip(reference, tree_leaves(output), strict=True):
             if not isinstance(expected, Tensor) or not expected.numel():
                 continue
-            tolerance = SAME_MODEL * float(expected.double().nan_to_num().abs().max())
+            expected = expected.cpu().double()
+            tolerance = SAME_MODEL * float(expected.nan_to_num().abs().max())
             same = expected.shape == actual.shape and torch.allclose(
-                actual.double(), expected.double(), rtol=0.0, atol=tolerance, equal_nan=True
+                actual.cpu().double(), expected, rtol=0.0, atol=tolerance, equal_nan=True
             )
             if not same:
                 raise PreconditionError(
@@ -743,6 +746,10 @@ class TensorParallelRank:
                     code="heads-not-independent",
                 )
         self._is_compared = True
+
+
+def _has_low_precision() -> bool:
+    return "cuda.matmul" in tf32_operators() or torch.get_float32_matmul_precision() != "highest"
 
 
 def _forward_sharded(rank: TensorParallelRank, layer: ShardedLayer, x: Tensor) -> Tensor:

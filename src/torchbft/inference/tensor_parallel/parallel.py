@@ -13,6 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
 
 from torchbft.distributed.process_group import get_process_group
 from torchbft.inference.drafting import TIMEOUT_SHARE
@@ -67,6 +68,9 @@ class Parallel(nn.Module):
         One rank drafts tokens with an 8-bit copy of the model, so that a pass verifies many. That
         changes only the time, and is not done with ``exact=True`` or beam search.
 
+        Tokens are chosen on the host, because different GPUs draw different numbers from one seed.
+        Logits processors therefore get tensors on the host.
+
         Args:
             *args: As for the model's ``generate``; the same at every rank.
             seed: Seeds sampling. By default the ranks of a process group agree on a random one, and
@@ -90,10 +94,16 @@ class Parallel(nn.Module):
         model.forward = wraps(original)(lambda *args, **kwargs: forward(*args, **kwargs))
         if seed is None and self._threads is None:
             seed = self._members[0].agree_on_seed()
+        args, kwargs, device = _inputs_on_host(model, args, kwargs)
         with torch.random.fork_rng(devices=[], enabled=seed is not None):
             if seed is not None:
                 torch.default_generator.manual_seed(seed)
-            return model.generate(*args, **kwargs)
+            output = model.generate(*args, **kwargs)
+        return (
+            output
+            if device.type == "cpu"
+            else tree_map_only(Tensor, lambda x: x.to(device), output)
+        )
 
     def _drafting_forward(self, settings: dict[str, Any], assistant: Any) -> Callable[..., Any]:
         member = self._members[0]
@@ -147,6 +157,21 @@ class Parallel(nn.Module):
         return output
 
 
+def _inputs_on_host(model: Any, args: Any, kwargs: Any) -> tuple[Any, Any, torch.device]:
+    """Return the arguments of ``generate`` with its tokens on the host, and where they were."""
+    names = [name for name in ("inputs", "input_ids") if kwargs.get(name) is not None]
+    ids = next(iter([*args, *map(kwargs.get, names)]), None)
+    if ids is None and model.device.type != "cpu" and settings_of(model, kwargs).get("do_sample"):
+        raise PreconditionError(
+            f"without input_ids, tokens would be sampled on {model.device}, where ranks can differ",
+            hint="pass input_ids, or do_sample=False",
+            code="cannot-generate",
+        )
+    if ids is None or ids.is_cpu:
+        return args, kwargs, torch.device("cpu")
+    return *tree_map_only(Tensor, Tensor.cpu, (args, kwargs)), ids.device
+
+
 def parallelize(
     module: nn.Module,
     peers: int | ThreadGroup | dist.ProcessGroup | None = None,
@@ -165,8 +190,8 @@ def parallelize(
     ``torchbft.inference.checkpoint.load_model``.
 
     Args:
-        module: A float32 model, the same at every rank. It is not modified, and its weights must
-            not change afterwards.
+        module: A float32 model on any device, the same at every rank. It is not modified, and its
+            weights must not change afterwards.
         peers: A process group of the ``torchbft`` backend, or None for the default one. A number,
             or a ``ThreadGroup``, runs that many ranks in threads of this process.
         heads: The number of attention heads; by default from ``module.config``.
@@ -188,7 +213,7 @@ def parallelize(
 
     Raises:
         PreconditionError: The plan does not match the model, the number of heads is unknown or does
-            not divide a layer, a layer is not float32, or the model is not on the CPU.
+            not divide a layer, or a layer is not float32.
         MisuseError: The process group belongs to another backend.
 
     Example:

@@ -2,6 +2,9 @@
 
 A *column* layer is split by outputs, so each rank gets those of its own heads. What follows works
 on them alone, up to the next *row* layer, which is split by inputs and yields a partial sum.
+
+A rank's own shards are on the model's device. What ranks exchange is on the host, and is checked
+there, since a check costs little and needs float64.
 """
 
 from __future__ import annotations
@@ -82,13 +85,19 @@ class StoredLinear(nn.Module):
 
     Attributes:
         held: The whole weight, in float32 or bfloat16, from ``hold`` until it is set to None.
+        placed: An empty buffer, which follows the model to its device.
     """
+
+    bias: Tensor | None
+    placed: Tensor
 
     def __init__(
         self, read: Callable[[], Tensor], bias: Tensor | None, *, transposed: bool
     ) -> None:
         super().__init__()
-        self._read, self.bias, self._transposed = read, bias, transposed
+        self._read, self._transposed = read, transposed
+        self.register_buffer("bias", bias, persistent=False)
+        self.register_buffer("placed", torch.empty(0), persistent=False)
         self.held: Tensor | None = None
 
     def __getstate__(self) -> dict[str, Any]:
@@ -103,13 +112,15 @@ class StoredLinear(nn.Module):
         """Keep the whole weight in memory."""
         if self.held is None:
             weight_OI = self.weight
-            has_kernel = kernels.active() is not None and weight_OI.is_contiguous()
+            has_kernel = kernels.kernels_for(self.placed) is not None and weight_OI.is_contiguous()
             is_small = has_kernel and weight_OI.dtype is torch.bfloat16
-            self.held = weight_OI.to(weight_OI.dtype if is_small else torch.float32, copy=True)
+            dtype = weight_OI.dtype if is_small else torch.float32
+            self.held = weight_OI.to(self.placed.device, dtype, copy=True)
 
     def forward(self, x: Tensor) -> Tensor:
         """Return x·Wᵀ + b."""
-        return widened_linear(x, self.weight if (held := self.held) is None else held, self.bias)
+        weight_OI = self.weight.to(x.device) if (held := self.held) is None else held
+        return widened_linear(x, weight_OI, self.bias)
 
 
 @dataclass(frozen=True)
@@ -167,7 +178,8 @@ class ShardedLayer:
     """A linear layer in float or fixed-point arithmetic, with caches of its shards and checks.
 
     Attributes:
-        load: Returns the whole weight, which is not kept.
+        load: Returns the whole weight on the host. It is not kept.
+        device: Where the layer's inputs and outputs are.
         parts: The shards that this rank computes.
         checks: The secret vectors of the shards that it checks. They replace those weights.
     """
@@ -177,6 +189,7 @@ class ShardedLayer:
     outputs: int
     inputs: int
     heads: int
+    device: torch.device
     parts: dict[tuple[int, ...], LinearWeight] = field(default_factory=dict)
     checks: dict[tuple[Any, ...], ProductVerifier] = field(default_factory=dict)
 
@@ -192,15 +205,15 @@ class ShardedLayer:
             return self.load().shard(self.columns(heads), None, bias=True)
         return self.load().shard(None, self.columns(heads), bias=0 in heads)
 
-    def part(self, heads: tuple[int, ...]) -> LinearWeight:
-        """Like ``shard``, but keep the result."""
+    def multiply(self, heads: tuple[int, ...], x: Tensor) -> Tensor:
+        """Return the product with the shard of these heads, on the host. The shard is kept."""
         if heads not in self.parts:
-            self.parts[heads] = self.shard(heads)
-        return self.parts[heads]
+            self.parts[heads] = self.shard(heads).placed(self.device)
+        return self.parts[heads].multiply(x).cpu()
 
     def to_float(self, sent: Tensor) -> Tensor:
-        """Convert any rank's product to float32. This rank must have computed its own."""
-        return next(iter(self.parts.values())).to_float(sent)
+        """Convert any rank's product to an output. This rank must have computed its own."""
+        return next(iter(self.parts.values())).to_float(sent).to(self.device)
 
     def check(
         self,
@@ -229,6 +242,14 @@ class ShardedLayer:
 def is_transposed(layer: nn.Module) -> bool:
     """Return whether a layer is GPT-2's ``Conv1D``: linear, with a weight (inputs, outputs)."""
     return type(layer).__name__ == "Conv1D"
+
+
+def device_of(layer: Any) -> torch.device:
+    """Return the device on which a linear layer computes."""
+    device: torch.device = (
+        layer.placed if isinstance(layer, StoredLinear) else layer.weight
+    ).device
+    return device
 
 
 def version_of(tensor: Tensor) -> int:
@@ -282,8 +303,8 @@ def planned_layers(
 
 
 def _load_weight(layer: Any, exact: bool) -> LinearWeight:
-    weight_OI = layer.weight.detach().t() if is_transposed(layer) else layer.weight.detach()
-    bias_O = None if layer.bias is None else layer.bias.detach()
+    weight_OI = (layer.weight.t() if is_transposed(layer) else layer.weight).detach().cpu()
+    bias_O = None if layer.bias is None else layer.bias.detach().cpu()
     if exact:
         return ExactWeight.from_float(weight_OI.float(), bias_O)
     return FloatWeight(weight_OI, bias_O)
@@ -295,17 +316,9 @@ def shard_layers(
     """Return the linear layers that ``plan``, or the model's own, matches, by name.
 
     Raises:
-        PreconditionError: There is no column layer or no row layer, a layer is not float32, its
-            size is not a multiple of ``heads``, or the model is on an accelerator.
+        PreconditionError: There is no column layer or no row layer, a layer is not float32, or its
+            size is not a multiple of ``heads``.
     """
-    for name, tensor in (*module.named_parameters(), *module.named_buffers()):
-        if not (tensor.is_cpu or tensor.is_meta):
-            raise PreconditionError(
-                f"tensor parallelism runs only on the CPU, but {name!r} is on {tensor.device}",
-                where="parallelize",
-                hint="pass model.cpu(); to verify a model on an accelerator, use torchbft.vote",
-                code="unsupported-device",
-            )
     layers: dict[str, ShardedLayer] = {}
     for name, (layer, kind) in planned_layers(module, plan).items():
         if layer.weight.dtype != torch.float32 and not isinstance(layer, StoredLinear):
@@ -317,9 +330,10 @@ def shard_layers(
             )
         outputs, inputs = layer.weight.shape[:: -1 if is_transposed(layer) else 1]
         load = partial(_load_weight, layer, exact)
-        layers[name] = ShardedLayer(kind, load, outputs, inputs, heads)
+        layers[name] = ShardedLayer(kind, load, outputs, inputs, heads, device_of(layer))
         layers[name].columns((0,))  # raises now if the heads do not divide the layer
-        load()  # and if it is too wide for exact products
+        if exact:
+            load()  # and if it is too wide
     if {type(layer.kind) for layer in layers.values()} != {Column, Row}:
         raise PreconditionError(
             f"the plan does not match both a column and a row layer in {type(module).__name__}",

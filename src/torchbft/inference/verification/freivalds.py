@@ -82,6 +82,9 @@ class LinearWeight(Protocol):
     def concat(self, others: Sequence[Any]) -> LinearWeight:
         """Join this weight with others of its class that take the same input, along the outputs."""
 
+    def placed(self, device: torch.device) -> LinearWeight:
+        """Return the weight for inputs on a device. The result can only ``multiply``."""
+
     def multiply(self, x: Tensor) -> Tensor:
         """Return the product (..., O) of float32 x (..., I) as it is sent. Shards can be summed."""
 
@@ -113,6 +116,11 @@ class FloatWeight:
     def concat(self, others: Sequence[FloatWeight]) -> FloatWeight:
         """Join this weight with others along the outputs."""
         return FloatWeight(*_concat([self, *others]))
+
+    def placed(self, device: torch.device) -> FloatWeight:
+        """Return the weight on a device."""
+        bias_O = None if self.bias_O is None else self.bias_O.to(device)
+        return FloatWeight(self.weight_OI.to(device), bias_O)
 
     def multiply(self, x: Tensor) -> Tensor:
         """Return x·Wᵀ + b."""
@@ -228,9 +236,13 @@ class ExactWeight:
         """Join weights along the outputs, for verification only: their steps may differ."""
         return ExactWeight(*_concat([self, *others]), self.step)
 
+    def placed(self, device: torch.device) -> ExactWeight:
+        """Return this weight, which stays on the host because not every device has float64."""
+        return self
+
     def multiply(self, x: Tensor) -> Tensor:
         """Quantise x and return its exact product, in units of ``step``."""
-        return linear(_to_fixed_point(x), self.weight_OI, self.bias_O)
+        return linear(_to_fixed_point(x.cpu()), self.weight_OI, self.bias_O)
 
     def to_float(self, sent: Tensor) -> Tensor:
         """Scale an exact product back to float32."""
