@@ -5,6 +5,7 @@ The tests of the four members share one server, and run in order: faults come la
 
 from __future__ import annotations
 
+import http.client
 import json
 import os
 import signal
@@ -12,10 +13,12 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import psutil
 import pytest
@@ -87,13 +90,16 @@ def client(group: Servers) -> Iterator[Any]:
 
 
 def complete(client: Any, prompt: Any = "Once", redundancy: int = 0, **options: Any) -> Any:
-    options = {"max_tokens": TOKENS, "extra_body": {"redundancy": redundancy}} | options
+    options = {"max_tokens": TOKENS, "temperature": 0} | options
+    options["extra_body"] = {"redundancy": redundancy}
     return client.completions.create(model="tiny", prompt=prompt, **options)
 
 
 def test_chat_uses_the_template_and_matches_generate(client: Any) -> None:
     prompt = "user: Hello<|end|>assistant:"
-    reply = client.chat.completions.create(model="tiny", messages=MESSAGES, max_tokens=TOKENS)
+    reply = client.chat.completions.create(
+        model="tiny", messages=MESSAGES, max_tokens=TOKENS, temperature=0
+    )
     assert reply.choices[0].message.content == plain(prompt)
     assert (reply.usage.prompt_tokens, reply.usage.completion_tokens) == (22, TOKENS)
     assert reply.assurance == {
@@ -104,6 +110,7 @@ def test_chat_uses_the_template_and_matches_generate(client: Any) -> None:
         model="tiny",
         messages=MESSAGES,
         max_completion_tokens=40,
+        temperature=0,
         stream_options={"include_usage": True},
         extra_body={"redundancy": 3},
     ) as stream:
@@ -114,7 +121,10 @@ def test_chat_uses_the_template_and_matches_generate(client: Any) -> None:
 
 def test_a_seed_gives_the_same_samples_in_both_modes(client: Any) -> None:
     sharded, voted, other = (
-        [choice.text for choice in complete(client, "Once", k, n=2, seed=seed).choices]
+        [
+            choice.text
+            for choice in complete(client, "Once", k, n=2, seed=seed, temperature=1).choices
+        ]
         for k, seed in [(0, 1), (3, 1), (3, 2)]
     )
     assert sharded == voted != other
@@ -136,12 +146,27 @@ def test_a_language_model_embeds_with_its_hidden_states(client: Any) -> None:
 
 @pytest.mark.parametrize("redundancy", [None, 0, 3])
 def test_every_mode_gives_a_receipt(client: Any, group: Servers, redundancy: int | None) -> None:
-    request = {"model": "tiny", "prompt": "Once", "max_tokens": 2, "logprobs": 1}
+    request = {"model": "tiny", "prompt": "Once", "max_tokens": 2, "logprobs": 1, "temperature": 0}
     request["extra_body"] = {"receipt": True, "redundancy": redundancy}
     answer = client.completions.create(**request)
     receipt = verify_receipt(group.directory / "run.toml", request, answer)
     assert answer.choices[0].text == plain("Once", 2)
     assert receipt.model.digest == group.printed("a")["model_digest"]
+
+
+def test_every_mode_follows_a_schema(client: Any, group: Servers) -> None:
+    schema = {"type": "array", "items": {"enum": ["é", 12, None]}, "minItems": 3, "maxItems": 3}
+    request = {"model": "tiny", "messages": MESSAGES, "seed": 5, "n": 2}
+    request["response_format"] = {
+        "type": "json_schema",
+        "json_schema": {"name": "a", "schema": schema},
+    }
+    texts = set()
+    for extra in {}, {"redundancy": 3}, {"receipt": True}, {"receipt": True, "redundancy": 0}:
+        answer = client.chat.completions.create(**request, extra_body=extra)
+        texts.add(tuple(choice.message.content for choice in answer.choices))
+    verify_receipt(group.directory / "run.toml", request | {"extra_body": extra}, answer)
+    assert [len(json.loads(text)) for pair in texts for text in pair] == [3, 3]
 
 
 def test_errors_become_the_clients_exceptions(client: Any, group: Servers) -> None:
@@ -226,6 +251,20 @@ def test_a_byzantine_rank_changes_no_text_and_is_identified(
     assert (last["member"], last["detail"], last["requests"]) == ("c", WRONG_PART, [answer.id])
 
 
+def test_health_fails_while_too_few_ranks_are_up(group: Servers) -> None:
+    def status() -> int:
+        with closing(http.client.HTTPConnection(address, timeout=SECONDS)) as connection:
+            connection.request("GET", "/health")
+            return connection.getresponse().status
+
+    address = urlsplit(group.printed("a")["base_url"]).netloc
+    wait_for(lambda: status() == 200)  # although c was caught cheating
+    os.kill(group.processes["d"].pid, signal.SIGSTOP)
+    wait_for(lambda: status() == 503)
+    os.kill(group.processes["d"].pid, signal.SIGCONT)
+    wait_for(lambda: status() == 200)
+
+
 def test_the_others_wait_for_rank_0_to_restart(group: Servers) -> None:
     group.cheat_flag("c").unlink(missing_ok=True)
     group.processes["a"].kill()
@@ -285,7 +324,9 @@ def test_an_exported_task_is_served_without_optional_packages(tmp_path: Path) ->
         try:
             printed = json.loads("".join(takewhile("}\n".__ne__, server.stdout)) + "}")
             with connect(printed) as client:
-                answer = client.completions.create(model="kjv", prompt="In the", max_tokens=3)
+                answer = client.completions.create(
+                    model="kjv", prompt="In the", max_tokens=3, temperature=0
+                )
                 request = {"model": "kjv", "prompt": "a", "extra_body": {"receipt": True}}
                 verify_receipt(printed["run_file"], request, client.completions.create(**request))
                 descendants = psutil.Process(server.pid).children(recursive=True)

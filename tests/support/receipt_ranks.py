@@ -5,6 +5,7 @@ import threading
 from contextlib import ExitStack, closing, contextmanager
 from types import SimpleNamespace
 
+import torch
 from msgspec.structs import replace
 
 from torchbft.inference import openai_api as api
@@ -12,9 +13,10 @@ from torchbft.inference.asgi import BackgroundServer
 from torchbft.inference.decoding import Decoding
 from torchbft.inference.front_worker import FrontWorker
 from torchbft.inference.http import InferenceApp
-from torchbft.inference.jobs import RequestQueue, TextPiece
+from torchbft.inference.jobs import RequestQueue
+from torchbft.inference.monitoring import Health
 from torchbft.inference.receipts.format import ModelIdentity
-from torchbft.inference.receipts.signer import ReceiptSigner, encode_claim
+from torchbft.inference.receipts.signer import KINDS, ReceiptSigner, encode_claim
 from torchbft.inference.rendezvous import RankIdentity
 from torchbft.inference.serving_log import ServingLog
 from torchbft.inference.token_scores import WholeModel
@@ -39,24 +41,26 @@ def claim_of(signer, fields, tokens, change=lambda job: None, stated=()):
     """Return a claim with any tokens. ``change`` edits its job, and ``stated`` its receipt."""
     body = json.dumps(fields | {"receipt": True}).encode()
     kind = "list" if "input" in fields else "text_completion"
-    request = api.parse(body, api.KINDS["chat.completion" if "messages" in fields else kind])
-    job = request.job(signer.offering)
+    request = api.parse(body, KINDS["chat.completion" if "messages" in fields else kind])
+    job = request.job(signer.offering, body)
     for choice, own in zip(job.choices, tokens, strict=True):
         for token in own:
             choice.accept(token, signer.offering.served.generator)
     change(job)
-    return encode_claim(replace(signer.describe(job, request, body), **dict(stated)), job, body)
+    return encode_claim(replace(signer.describe(job, request), **dict(stated)), job, body)
 
 
 def _compute_alone(served, job):
-    """Stand in for a session, for prompts that need only one round."""
+    """Stand in for a session."""
     if job.tokens is not None:
         job.embeddings = served.encoder.embed(served.model, job.tokens).detach()
     for number, choice in enumerate(job.choices):
-        (tokens,) = Decoding(served.generator, [choice.row]).draft(served.model, choice.row.limit)
-        for token in tokens.tolist():
+        decoding = Decoding(served.generator, [choice.row])
+        while not (tokens := decoding.draft(served.model, choice.row.limit)).numel():
+            decoding.advance(tokens, torch.ones(1))
+        for token in tokens[0].tolist():
             if not choice.finish_reason:
-                job.emit(TextPiece(number, choice.accept(token, served.generator)))
+                job.deliver(number, token, served.generator)
     job.emit(None)
 
 
@@ -74,7 +78,7 @@ def serving(served, directory):
     with ExitStack() as stack:
         worker = FrontWorker(signers[0], jobs, channel, ServingLog(directory), 60)
         stack.enter_context(closing(worker)).start()
-        app = InferenceApp(signers[0].offering, jobs, submit=worker.submit)
+        app = InferenceApp(signers[0].offering, jobs, lambda: Health(True, 4), submit=worker.submit)
         port = stack.enter_context(closing(BackgroundServer(app, "127.0.0.1", 0))).port
         options = {"api_key": "none", "max_retries": 0, "timeout": 60}
         client = openai.OpenAI(base_url=f"http://127.0.0.1:{port}/v1", **options)

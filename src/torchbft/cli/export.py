@@ -79,6 +79,7 @@ def export(
 
     A peft model becomes adapter_model.safetensors and adapter_config.json, a transformers model
     model.safetensors and config.json, and any other model a model.safetensors for load_state_dict.
+    Both get the tokenizer and generation settings that the members trained with.
     Further adapters, and the transformers or peft models inside a wrapper, go into subdirectories.
     If the run has local tensors, those of one member are included. The model need not fit in
     memory.
@@ -90,7 +91,9 @@ def export(
     """
     choice = RoundChoice(number, best, metric)
     with report_if_slow("checking the ledger"):
+        from torchbft.features.configuration.ledger.rules import signed_configuration
         from torchbft.features.configuration.verifier.stored_form import choose_form
+        from torchbft.pytorch.export.configuration import tokenizer_header
         from torchbft.verify.exported_model import ExportedModel, check_complete
         from torchbft.verify.run_directory import member_directories, member_name
         from torchbft.verify.signed_checkpoint import read_ledger
@@ -114,7 +117,8 @@ def export(
     targets = _targets(out := out or run_dir / "export", config, is_dcp=is_dcp)
     weights = next(iter(targets))
     directories = {out: config} if is_dcp else {p.parent: x for p, x in targets.items() if p != out}
-    texts = {p / name: text for p, x in directories.items() for name, text in x.files.items()}
+    texts = {p / name: data for p, x in directories.items() for name, data in _contents(x).items()}
+    header = tokenizer_header(signed_configuration(ledger.state) or ())
     if not force and (existing := [p for p in (*_files(targets, is_dcp), *texts) if p.exists()]):
         hint = "choose another --out, or add --force"
         raise ConfigError("already exists", code="output-exists", where=str(existing[0]), hint=hint)
@@ -130,9 +134,10 @@ def export(
         _check_prior(prior_biases, set(local).union(*(model.names for model in models.values())))
         for path, model in models.items():
             (path if is_dcp else path.parent).mkdir(parents=True, exist_ok=True)
-            (model.save_dcp if is_dcp else model.save_safetensors)(path)
+            model.save_dcp(path) if is_dcp else model.save_safetensors(path, header)
         for path, content in texts.items():
-            path.write_text(content, encoding="utf-8")
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(content)
     root = checkpoint.state.root().hex()
     own = [*local] or checkpoint.run.training.local_patterns
     unchecked = [*form.unchecked, *(f"local tensor {name}" for name in own)]
@@ -162,7 +167,13 @@ def export(
     text = f"wrote {weights}: {subject} after round {last}, signed root {root}"
     if own_tensors:
         text = f"wrote {weights}: a tuned model, which is NOT SIGNED. It began as root {root}"
-    for path, part in targets.items() if directories or not config.files else ():
+    shown = targets if directories or not config.files else {}
+    # sentence-transformers finds no adapter in a subdirectory.
+    if "modules.json" in config.companions and "transformers" in {
+        x.library for x in shown.values()
+    }:
+        text, shown = text + f"\nload it with SentenceTransformer({str(out)!r})", {}
+    for path, part in shown.items():
         usage = _LOAD_WITH["dcp" if is_dcp else part.library]
         what = "it" if path == weights else f"its part {path.parent.name!r}"
         text += f"\nload {what} with {usage.format(weights=str(path), folder=str(path.parent))}"
@@ -171,6 +182,11 @@ def export(
     for other in () if average else checkpoint.state.averages:
         text += f"\nfor the run's moving average of the weights, add --average {other}"
     print_result(result, as_json=as_json, text=text)
+
+
+def _contents(config: ModelConfig) -> dict[str, bytes]:
+    """Return a directory's files, apart from the weights."""
+    return config.companions | {name: text.encode() for name, text in config.files.items()}
 
 
 def _unfinished_error(ledger: SignedLedger, choice: RoundChoice) -> HaltError:

@@ -71,8 +71,13 @@ def serve(
     as_json: Json = False,
     api_key: Annotated[
         str | None,
-        typer.Option(help="Bearer token that every route requires.", envvar="TORCHBFT_API_KEY"),
+        typer.Option(
+            help="Bearer token that all routes but /health require.", envvar="TORCHBFT_API_KEY"
+        ),
     ] = None,
+    no_api_key: Annotated[
+        bool, typer.Option("--no-api-key", help="Let anyone who reaches --host use the server.")
+    ] = False,
     tokenizer: Annotated[
         str, typer.Option(help="Hub name or directory of the tokenizer, if the model has none.")
     ] = "",
@@ -113,7 +118,7 @@ def serve(
     With the default --redundancy, answers are correct as long as fewer than a third of the ranks
     are Byzantine, and rank 0, which talks to the clients, is not. A client that sends
     "receipt": true need not trust rank 0 either; see torchbft verify-receipt. The routes
-    /v1/chat/completions, /v1/completions, /v1/embeddings and /v1/models follow the OpenAI API.
+    for chat, responses, completions, embeddings and models follow the OpenAI API.
     Without --run or --rank, all ranks run on this machine. torchbft status shows the ranks that
     were excluded or outvoted. Press Ctrl-C to stop.
 
@@ -128,6 +133,7 @@ def serve(
     if task and tokenizer:
         raise _conflict("--task brings its own alphabet, so it takes no --tokenizer")
     if seat.rank == 0:
+        _check_access(host, api_key, no_api_key)
         _check_http_port(host, port)
     with sigterm_interrupts(), ExitStack() as stack:
         scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="torchbft-serve-")))
@@ -219,6 +225,18 @@ def _check_placement(dtype: str, device: str, redundancy: int) -> None:
     except Exception as error:  # each backend raises its own type
         reason = str(error).partition("\n")[0][:200]
         raise _conflict(f"--device {device} is not available for {dtype}: {reason}") from None
+
+
+def _check_access(host: str, api_key: str | None, no_api_key: bool) -> None:
+    if no_api_key and api_key is not None:
+        raise _conflict("--no-api-key contradicts --api-key or TORCHBFT_API_KEY")
+    if api_key is None and not no_api_key and not is_loopback(host):
+        raise ConfigError(
+            f"without a key, anyone who reaches {host} could use the server",
+            where="--host",
+            hint="set TORCHBFT_API_KEY, or pass --no-api-key if a proxy checks the clients",
+            code="api-key-required",
+        )
 
 
 def _check_http_port(host: str, port: int) -> None:

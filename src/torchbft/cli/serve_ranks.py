@@ -111,8 +111,9 @@ def run_front(
         stack.callback(rendezvous.close)
         worker = FrontWorker(signer, jobs, rendezvous, log, timeout)
         is_exposed = not is_loopback(address[0])
+        scheduler = Scheduler(offering, jobs, rendezvous, log)
         app = http.InferenceApp(
-            offering, jobs, api_key, is_exposed=is_exposed, submit=worker.submit
+            offering, jobs, scheduler.health, api_key, is_exposed=is_exposed, submit=worker.submit
         )
         server = stack.enter_context(closing(BackgroundServer(app, *address)))
         stack.callback(worker.close)
@@ -129,7 +130,7 @@ def run_front(
             text += f"\nclients verify receipts with the run file {path}"
         print_result(result, as_json=as_json, text=text)
         try:
-            Scheduler(offering, jobs, rendezvous, log).run(worker.start)
+            scheduler.run(worker.start)
         finally:
             log.append("stopped")
 

@@ -90,6 +90,7 @@ class BackgroundServer:
             log_level="error",
             access_log=False,
             proxy_headers=False,
+            timeout_keep_alive=round(CLIENT_SECONDS),  # many clients reuse a connection for 5 s
             timeout_graceful_shutdown=CLOSE_SECONDS,
         )
         self._server = uvicorn.Server(config)

@@ -32,6 +32,7 @@ from torchbft.inference.tensor_parallel.sharding import (
     is_transposed,
     planned_layers,
 )
+from torchbft.inference.trained_tokenizer import check_trained_tokenizer
 from torchbft.primitives.digests import blake3_digest, sha256
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError, StorageError
 from torchbft.primitives.nesting import decode_json
@@ -143,8 +144,8 @@ def find_model(name: str, scratch: Path, tokenizer: str = "", task: str = "") ->
     folder = locate(name)
     title = Path(name).expanduser().absolute().name if folder == Path(name).expanduser() else name
     sources, words = [folder], locate(tokenizer, weights=False) if tokenizer else None
-    if (folder / "adapter_config.json").is_file():
-        sources.append(_adapter_base(folder))
+    if ((own := _transformer_directory(folder)) / "adapter_config.json").is_file():
+        sources.append(_adapter_base(own))
     else:
         check_model_directory(folder)
     homes = [words] if words else [_transformer_directory(source) for source in sources]
@@ -153,11 +154,24 @@ def find_model(name: str, scratch: Path, tokenizer: str = "", task: str = "") ->
         hint = "name the one that the model was trained with: --tokenizer HUB_NAME_OR_DIRECTORY"
         raise ConfigError("has no tokenizer", where=str(homes[0]), hint=hint, code="no-tokenizer")
     digest = weights_digest([file for source in sources for file in _weight_files(source)])
+    for weights in own.glob("*model.safetensors"):
+        with library_errors(weights):
+            check_trained_tokenizer(
+                weights, partial(load_tokenizer, words), is_guess=not tokenizer and words != own
+            )
     if len(sources) > 1:
         folder = _merge_adapter(folder, sources[1], scratch)
     return ModelFiles(
         title, folder, digest, words, identity=identify_model(title, digest, sources, words)
     )
+
+
+def load_tokenizer(folder: Path) -> Any:
+    """Load a directory's tokenizer. Raises ConfigError."""
+    import transformers
+
+    with library_errors(folder, "name another tokenizer with --tokenizer"):
+        return transformers.AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
 
 
 def _transformer_directory(folder: Path) -> Path:
@@ -187,17 +201,29 @@ def _adapter_base(folder: Path) -> Path:
     return found
 
 
-def _merge_adapter(adapter: Path, base: Path, scratch: Path) -> Path:
+def _merge_adapter(folder: Path, base: Path, scratch: Path) -> Path:
     """Write the base model with the adapter merged in. This once holds the whole model."""
-    if not (adapter / "adapter_model.safetensors").is_file():
+    if not ((adapter := _transformer_directory(folder)) / "adapter_model.safetensors").is_file():
         raise _unusable("no adapter_model.safetensors", adapter, "pickled adapters are not loaded")
     with library_errors(adapter, "only adapters that can be merged, such as LoRA, are served"):
-        home = adapter if read_modules(adapter) else base
+        home = folder if read_modules(folder) else base
         auto = _auto_class(base, generates=read_modules(home) is None)
-        merge_adapter(load_plain(auto, base), adapter).save_pretrained(scratch)
-        for pattern in ("modules.json", "*sentence_*.json", "[1-9]*_*"):  # pooling and prompts
+        merged = scratch / _transformer_directory(home).relative_to(home)
+        if not merged.resolve().is_relative_to(scratch.resolve()):
+            raise ValueError("modules.json names a directory outside the model's")
+        merge_adapter(load_plain(auto, _transformer_directory(base)), adapter).save_pretrained(
+            merged
+        )
+        for pattern in (
+            "modules.json",
+            "config_sentence_*.json",
+            "[1-9]*_*",
+        ):  # pooling and prompts
             for path in home.glob(pattern):
                 (shutil.copytree if path.is_dir() else shutil.copyfile)(path, scratch / path.name)
+        settings = _transformer_directory(home).glob("sentence_*.json")
+        for path in (*settings, *adapter.glob("generation_config.json")):
+            shutil.copyfile(path, merged / path.name)
     return scratch
 
 

@@ -9,9 +9,12 @@ Shapes: B sequences, T tokens, S steps, W proposed tokens, V vocabulary, N selec
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 from typing import Annotated, Any
 
@@ -20,8 +23,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from torchbft.inference.constraints import MAX_GRAMMAR_BYTES
 from torchbft.inference.models import Generator, LanguageModel
 from torchbft.inference.tensor_parallel import kv_cache
+from torchbft.inference.user_code import call_user_code
+from torchbft.primitives.errors import UserCodeError
 from torchbft.tensors.exact import Array
 from torchbft.tensors.gumbel import NoisyLogits, gumbel
 
@@ -35,7 +41,10 @@ Model = Callable[..., Any]
 
 
 class Sampling(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How tokens are chosen. The fields are those of the OpenAI API; temperature 0 is greedy."""
+    """How tokens are chosen, by the rules of the OpenAI API and of ``transformers``.
+
+    Temperature 0 is greedy, and a ``top_k`` of 0 is no limit.
+    """
 
     temperature: float = 0.0
     top_p: float = 1.0
@@ -43,6 +52,19 @@ class Sampling(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     presence_penalty: float = 0.0
     frequency_penalty: float = 0.0
     logit_bias: dict[int, float] = {}
+    top_k: int = 0
+    min_p: float = 0.0
+    repetition_penalty: float = 1.0
+
+    @property
+    def truncates(self) -> bool:
+        """Whether only the most likely tokens can be sampled."""
+        return self.top_p < 1 or self.top_k > 0 or self.min_p > 0
+
+    @property
+    def floor(self) -> float:
+        """The lowest logit that ``min_p`` keeps, if the largest is 0."""
+        return self.temperature * math.log(self.min_p) if self.min_p > 0 else -math.inf
 
 
 class Continuation(msgspec.Struct, forbid_unknown_fields=True):
@@ -54,6 +76,7 @@ class Continuation(msgspec.Struct, forbid_unknown_fields=True):
         sampling: How tokens are chosen.
         variant: Distinguishes several samples for one prompt and seed.
         tokens: The tokens so far.
+        grammar: If not empty, the tokens must follow it.
     """
 
     prompt: Annotated[list[int], msgspec.Meta(min_length=1)]
@@ -61,11 +84,19 @@ class Continuation(msgspec.Struct, forbid_unknown_fields=True):
     sampling: Sampling = Sampling()
     variant: int = 0
     tokens: list[int] = []
+    grammar: Annotated[str, msgspec.Meta(max_length=MAX_GRAMMAR_BYTES)] = ""
 
     @property
     def length(self) -> int:
         """The number of tokens, including the prompt."""
         return len(self.prompt) + len(self.tokens)
+
+    def constrain(self, logits_V: Tensor, generator: Any) -> Tensor:
+        """Return the logits for ``choose`` and ``candidates``, masked by the grammar."""
+        if not self.grammar or not generator.end_tokens.isdisjoint(self.tokens):
+            return logits_V
+        allowed_V: Tensor = generator.constraints.apply(self.grammar, self.tokens, logits_V)
+        return allowed_V
 
     def choose(self, logits_V: Tensor) -> int:
         """Return the next token. Raises ValueError if the logits contain NaN or Inf."""
@@ -76,10 +107,10 @@ class Continuation(msgspec.Struct, forbid_unknown_fields=True):
         allowed_V = shifted_V
         while True:  # each attempt rules out a random share of the probability
             token = int(self._noisy(allowed_V, words_V).best().tokens_B)
-            if how.top_p >= 1:
+            if not how.truncates:
                 return token
             is_ahead_V = _ranked_before(shifted_V, token)
-            if _is_in_nucleus(shifted_V, is_ahead_V, how):
+            if _is_kept(shifted_V, token, is_ahead_V, how):
                 return token
             allowed_V = shifted_V.where(is_ahead_V, -torch.inf)
 
@@ -89,7 +120,7 @@ class Continuation(msgspec.Struct, forbid_unknown_fields=True):
         if how.temperature == 0:
             return (shifted_V >= -error).nonzero()[:, 0].tolist()
         words_V = self._words(len(shifted_V))
-        if how.top_p >= 1:
+        if not how.truncates:
             _, tokens_N, scores_N = self._noisy(shifted_V, words_V).near_best(error)
             return tokens_N[scores_N >= scores_N.max() - error].tolist()
         shifted_V = shifted_V.cpu().double()  # the edge of the nucleus needs this precision
@@ -103,6 +134,9 @@ class Continuation(msgspec.Struct, forbid_unknown_fields=True):
         """Apply the penalties and biases on the logits' device, and make the largest logit 0."""
         how = self.sampling
         scores_V = logits_V.to(torch.float64 if logits_V.is_cpu else torch.float32, copy=True)
+        if (penalty := how.repetition_penalty) != 1:
+            seen_N = scores_V[seen := [*{*self.prompt, *self.tokens}]]
+            scores_V[seen] = torch.where(seen_N < 0, seen_N * penalty, seen_N / penalty)
         changes = defaultdict(float, how.logit_bias)
         if how.presence_penalty or how.frequency_penalty:
             for token, count in Counter(self.tokens).items():
@@ -128,6 +162,18 @@ def _ranked_before(logits_V: Tensor, token: int) -> Tensor:
     return is_ahead_V
 
 
+def _is_kept(shifted_V: Tensor, token: int, is_ahead_V: Tensor, how: Sampling) -> bool:
+    """Return whether a token passes ``top_k``, then ``top_p``, and ``min_p``. The best does."""
+    if not (rank := int(is_ahead_V.sum())):
+        return True
+    if 0 < how.top_k <= rank or shifted_V[token] < how.floor:
+        return False
+    if 0 < how.top_k < len(shifted_V):
+        shifted_V = shifted_V.topk(how.top_k).values
+        is_ahead_V = torch.arange(how.top_k, device=shifted_V.device) < rank
+    return how.top_p >= 1 or _is_in_nucleus(shifted_V, is_ahead_V, how)
+
+
 def _is_in_nucleus(shifted_V: Tensor, is_ahead_V: Tensor, how: Sampling) -> bool:
     """Return whether the tokens ahead of one have less than ``top_p`` of the probability."""
     temperature = max(how.temperature, torch.finfo(shifted_V.dtype).tiny)
@@ -138,11 +184,18 @@ def _is_in_nucleus(shifted_V: Tensor, is_ahead_V: Tensor, how: Sampling) -> bool
 
 
 def _nuclei(logits_V: Tensor, how: Sampling, error: float) -> tuple[Tensor, Tensor]:
-    """Return which tokens ``top_p`` certainly keeps despite an error, and which it may keep."""
-    sorted_V = logits_V.sort(descending=True).values
-    odds_V = (sorted_V / how.temperature).softmax(0).cumsum(0)[:-1].clamp(max=1).logit()
-    limit, slack = odds_V.new_tensor(how.top_p).logit(), error / how.temperature
-    fewest, most = 1 + int((odds_V < limit - slack).sum()), 1 + int((odds_V < limit + slack).sum())
+    """Return which tokens are certainly kept despite an error, and which may be kept."""
+    is_few = 0 < how.top_k < len(logits_V)
+    sorted_V = (logits_V.topk(how.top_k + 1) if is_few else logits_V.sort(descending=True)).values
+    first_N = sorted_V[: how.top_k or None]
+    odds_N = (first_N / how.temperature).softmax(0).cumsum(0)[:-1].clamp(max=1).logit()
+    limit = odds_N.new_tensor(how.top_p).logit()
+
+    def count_kept(slack: float) -> int:
+        is_kept_N = (odds_N < limit + slack / how.temperature) | (how.top_p >= 1)
+        return 1 + int((is_kept_N & (first_N[1:] >= how.floor - slack)).sum())
+
+    fewest, most = count_kept(-error), count_kept(error)
     outside = sorted_V[fewest] if fewest < len(sorted_V) else -torch.inf
     return logits_V > outside + error, logits_V >= sorted_V[most - 1] - error
 
@@ -151,6 +204,20 @@ def common_prefix(first_BS: Tensor, second_BS: Tensor) -> Tensor:
     """Return how many tokens (B,) at the start of each row are equal."""
     width = min(first_BS.shape[1], second_BS.shape[1])
     return (first_BS[:, :width] == second_BS[:, :width]).cumprod(1).sum(1)
+
+
+def read_draft(read: Callable[[Tensor], Tensor], drafted_BW: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the draft that ``read`` has taken, and its logits (B, S, V). All ranks decide alike.
+
+    A token that the model would never choose can make it raise, or give NaN, which masked attention
+    spreads to every position. The pass is then repeated without the draft.
+    """
+    if drafted_BW.shape[1]:
+        with suppress(UserCodeError):
+            logits_BSV = call_user_code(partial(read, drafted_BW))
+            if logits_BSV[:, -1].amax(1).isfinite().all():
+                return drafted_BW, logits_BSV
+    return drafted_BW[:, :0], read(drafted_BW[:, :0])
 
 
 class Decoding:
@@ -203,7 +270,7 @@ class Decoding:
             columns, drafted = self._columns + drafted, drafted + 1
             self.logits_BV = self._logits(model, rows, cache, columns, columns)[:, -1]
             for row, logits_V in zip(rows, self.logits_BV, strict=True):
-                row.tokens.append(row.choose(logits_V))
+                row.tokens.append(row.choose(row.constrain(logits_V, self._generator)))
         new = [row.tokens[len(row.tokens) - drafted :] for row in rows]
         tokens_BS = torch.tensor(new, dtype=torch.int64)
         self._draft = tokens_BS[:, :-1], cache
@@ -218,15 +285,21 @@ class Decoding:
         """
         if self.is_prefilling:
             return self.draft(model, 0)
-        rows, cache, size = _copies(self.rows), self._fork_cache(), proposed_BW.shape[1]
-        for row, proposed in zip(rows, proposals := proposed_BW.tolist(), strict=True):
-            row.tokens += proposed
-        end, tokens_BS = self._columns + size, torch.full((len(rows), size + 1), -1)
-        logits_BSV = self._logits(model, rows, cache, end, end, size + 1, needs_all=chooses)
-        self._draft = proposed_BW, cache
+
+        def read(proposed_BW: Tensor) -> Tensor:
+            rows, cache, size = _copies(self.rows), self._fork_cache(), proposed_BW.shape[1]
+            for row, proposed in zip(rows, proposed_BW.tolist(), strict=True):
+                row.tokens += proposed
+            self._draft, end = (proposed_BW, cache), self._columns + size
+            return self._logits(model, rows, cache, end, end, size + 1, needs_all=chooses)
+
+        tokens_BS = torch.full((len(self.rows), proposed_BW.shape[1] + 1), -1)
+        read_BW, logits_BSV = read_draft(read, proposed_BW)
+        proposals = read_BW.tolist()
         for index, row in enumerate(_copies(self.rows) if chooses else ()):
             for step, proposal in enumerate([*proposals[index], None]):
-                row.tokens.append(token := row.choose(logits_BSV[index, step]))
+                token = row.choose(row.constrain(logits_BSV[index, step], self._generator))
+                row.tokens.append(token)
                 tokens_BS[index, step] = token
                 if token != proposal or self._has_ended(row):
                     break

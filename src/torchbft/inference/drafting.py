@@ -87,7 +87,7 @@ def load_drafter(served: Served, name: str, *, shards_only: bool) -> LanguageMod
     if not name:
         if own is None or served.sharding_error or shards_only:
             return None
-        model = eight_bit_copy(own.model)
+        model = try_draft(partial(eight_bit_copy, own.model))
         return None if model is None else LanguageModel(model, own.tokenizer)
     reject = partial(ConfigError, where=f"--draft {name}", code="unusable-model")
     if own is None or served.sharding_error:
@@ -102,6 +102,12 @@ def load_drafter(served: Served, name: str, *, shards_only: bool) -> LanguageMod
         what = "must be a language model with the served one's tokenizer and a key-value cache"
         raise reject(what, hint="name a smaller model of the same family")
     return LanguageModel(eight_bit_copy(small.model) or small.model, small.tokenizer)
+
+
+def _knows_tokens(drafter: LanguageModel, rows: list[Continuation]) -> bool:
+    """A drafter may have fewer embeddings, and an index beyond them makes a GPU unusable."""
+    ids = (max(*row.prompt, *row.tokens, *row.sampling.logit_bias, 0) for row in rows)
+    return max(ids) < drafter.vocabulary
 
 
 class BatchDrafter:
@@ -123,7 +129,7 @@ class BatchDrafter:
     def propose(self, rows: list[Continuation]) -> Tensor:
         """Return the next tokens (B, W) of the unfinished texts. There may be none."""
         drafted_BW, left = None, max(row.limit - len(row.tokens) for row in rows) - 1
-        if self._decoding and self._drafter and left > 0:
+        if self._decoding and self._drafter and left > 0 and _knows_tokens(self._drafter, rows):
             steps, until = min(self._window.size(len(rows)), left), time.monotonic() + self._seconds
             drafted_BW = try_draft(
                 partial(self._in_time, self._decoding.draft, self._drafter.model, steps, until)

@@ -158,6 +158,7 @@ class FrontWorker:
         job.emit(None)
 
     def _is_tie(self, before: Continuation, logits_V: Tensor) -> bool:
+        logits_V = before.constrain(logits_V, self._served.generator)
         return len(before.candidates(logits_V, LISTED * self._signer.tolerance)) > 1
 
     def _score(self, job: Job, model: Any, *, signs: bool) -> Iterator[bool]:
@@ -171,7 +172,8 @@ class FrontWorker:
                     choice.scores.append(TokenScore.of(logits_V, token, choice.top))
                 before = msgspec.structs.replace(row, tokens=row.tokens[:place])
                 if signs and place >= 0:
-                    if token not in before.candidates(logits_V, self._signer.tolerance):
+                    allowed_V = before.constrain(logits_V, self._served.generator)
+                    if token not in before.candidates(allowed_V, self._signer.tolerance):
                         what = f"token {place} is not the model's"
                         raise ReceiptError(what, code="answer-rejected")
                     if self._is_tie(before, logits_V):
@@ -187,7 +189,7 @@ class FrontWorker:
             self._wake.set()
 
     def _collect(self, job: Job, request: ApiRequest, body: bytes, seconds: float) -> _Steps:
-        receipt, seat = self._signer.describe(job, request, body), self._channel.seat
+        receipt, seat = self._signer.describe(job, request), self._channel.seat
         claim, now = encode_claim(receipt, job, body), time.monotonic()
         deadlines = now + WIDEN_SECONDS + seconds, now + self._timeout + SLOWEST_SIGNER * seconds
         found = SignatureCollection(receipt.digest, seat.publics, self._order, *deadlines)

@@ -7,15 +7,17 @@ jobs into a queue, from which rank 0 takes them (``serving``).
 from __future__ import annotations
 
 import asyncio
-import logging
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 import msgspec
+from prometheus_client import CONTENT_TYPE_LATEST
 from starlette.applications import Starlette
 from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
@@ -25,8 +27,11 @@ from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
 from torchbft.inference import openai_api as api
+from torchbft.inference.chat_api import ChatRequest
 from torchbft.inference.jobs import Job, RequestError, RequestQueue, TextPiece
+from torchbft.inference.monitoring import Health, ServerMetrics
 from torchbft.inference.openai_api import MAX_BODY_BYTES
+from torchbft.inference.responses_api import ResponsesRequest
 from torchbft.net.origins import cross_site_error
 
 MAX_QUEUED = 64
@@ -35,10 +40,12 @@ MAX_QUEUED = 64
 RETRY_SECONDS = 2
 
 EMBEDDINGS, COMPLETIONS = "/v1/embeddings", "/v1/completions"
-CHAT, MODELS = "/v1/chat/completions", "/v1/models"
+CHAT, RESPONSES, MODELS = "/v1/chat/completions", "/v1/responses", "/v1/models"
+HEALTH, METRICS = "/health", "/metrics"
+CLIENT_GONE = 499
+"""The status under which a request counts if its client has disconnected."""
 
 _Events = asyncio.Queue[TextPiece | RequestError | None]
-_log = logging.getLogger(__name__)
 
 
 def _json(body: object, status: int = 200) -> Response:
@@ -60,15 +67,26 @@ class _EventStream(StreamingResponse):
             self._on_close()
 
 
+@dataclass
+class _Exchange:
+    """One request, as the metrics count it."""
+
+    route: str
+    began: float
+    status: int = 500
+    job: Job | None = None
+
+
 class InferenceApp:
     """The ASGI application.
 
     Args:
         offering: The model and the modes.
         jobs: Receives the requests.
-        api_key: The bearer token that every route requires. If None, other web sites are rejected.
-        is_exposed: It listens beyond loopback. Without a key, only embeddings and completions are
-            then served, with a warning.
+        health: Returns the server's health.
+        api_key: The bearer token that every route but ``/health`` requires. If None, other web
+            sites are rejected.
+        is_exposed: It listens beyond loopback, so any host name may be its own.
         submit: Takes each job with its request and body, in place of ``jobs``.
     """
 
@@ -76,6 +94,7 @@ class InferenceApp:
         self,
         offering: api.Offering,
         jobs: RequestQueue,
+        health: Callable[[], Health],
         api_key: str | None = None,
         *,
         is_exposed: bool = False,
@@ -83,30 +102,25 @@ class InferenceApp:
     ) -> None:
         self._submit = submit or (lambda job, request, body: jobs.put(job))
         self._offering, self._jobs, self._key = offering, jobs, api_key
-        self._is_open, self._active = is_exposed and api_key is None, 0
+        self._is_exposed, self._health, self._active = is_exposed, health, 0
+        self._metrics = ServerMetrics(offering.peers, health, lambda: self._active)
         self._created = int(time.time())
         self._tokenizer_thread = ThreadPoolExecutor(1)  # tokenizers are not thread-safe
         served = offering.served
         posts: list[tuple[str, type[api.ApiRequest], object]] = [
             (EMBEDDINGS, api.EmbeddingsRequest, served.encoder),
             (COMPLETIONS, api.CompletionRequest, served.generator),
-            (CHAT, api.ChatRequest, served.generator),
+            (CHAT, ChatRequest, served.generator),
+            (RESPONSES, ResponsesRequest, served.generator),
         ]
         self._paths = [path for path, _, able in posts if able]
         routes = [
             Route(p, partial(self._post, k), methods=["POST"]) for p, k, able in posts if able
         ]
         routes += [Route(MODELS, self._models), Route(MODELS + "/{name:path}", self._models)]
+        routes += [Route(HEALTH, self._report_health), Route(METRICS, self._report_metrics)]
         handlers = dict.fromkeys((RequestError, HTTPException, Exception), self._on_error)
         self._app = Starlette(routes=routes, exception_handlers=handlers)
-        if self._is_open:
-            _log.warning(
-                "warning: anyone who can reach this machine can use %s; pass --api-key, which also"
-                " enables %s and %s",
-                " and ".join(path for path in self._paths if path != CHAT),
-                CHAT,
-                MODELS,
-            )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Check access before anything is routed or read."""
@@ -114,11 +128,10 @@ class InferenceApp:
         await (_json(error.body, error.status) if error else self._app)(scope, receive, send)
 
     def _access_error(self, scope: Scope) -> RequestError | None:
-        if self._is_open and scope["path"] not in (EMBEDDINGS, COMPLETIONS):
-            message = "beyond loopback, this route is off unless the server has an --api-key"
-            return RequestError(403, "api_key_required", message)
+        if scope["path"] == HEALTH:
+            return None
         if self._key is None:
-            error = cross_site_error(scope["headers"], only_posts=self._is_open)
+            error = cross_site_error(scope["headers"], only_posts=self._is_exposed)
             return RequestError(403, "cross_site_request", error) if error else None
         scheme, _, token = Headers(scope=scope).get("authorization", "").partition(" ")
         matches = secrets.compare_digest(token.encode("latin-1"), self._key.encode())
@@ -144,35 +157,59 @@ class InferenceApp:
         self._offering.check_name(name := request.path_params.get("name") or None)
         return _json(model if name else {"object": "list", "data": [model]})
 
+    async def _report_health(self, request: Request) -> Response:
+        is_ready, up = self._health()
+        body = {"status": "ok" if is_ready else "unavailable", "ranks_up": up}
+        return _json(body | {"ranks": self._offering.peers}, 200 if is_ready else 503)
+
+    async def _report_metrics(self, request: Request) -> Response:
+        return Response(self._metrics.render(), headers={"Content-Type": CONTENT_TYPE_LATEST})
+
     async def _post(self, kind: type[api.ApiRequest], http: Request) -> Response:
+        exchange = _Exchange(http.scope["path"], time.monotonic())
+        with ExitStack() as at_end:
+            at_end.callback(self._record, exchange)
+            try:
+                return await self._answer(kind, http, exchange, at_end)
+            except RequestError as error:
+                exchange.status = error.status
+                raise
+
+    async def _answer(
+        self, kind: type[api.ApiRequest], http: Request, exchange: _Exchange, at_end: ExitStack
+    ) -> Response:
         request, loop = api.parse(body := await _read_body(http), kind), asyncio.get_running_loop()
         if self._active >= MAX_QUEUED:
             message = f"{MAX_QUEUED} requests are in progress; retry in {RETRY_SECONDS} seconds"
             raise RequestError(429, "rate_limit_exceeded", message)
         self._active += 1
-        job, is_streaming, events = None, False, _Events()
-        try:
-            job = await loop.run_in_executor(self._tokenizer_thread, request.job, self._offering)
-            job.emit = lambda event: loop.call_soon_threadsafe(events.put_nowait, event)
-            self._submit(job, request, body)
-            streams = isinstance(request, api.TextRequest) and request.stream
-            first = await _wait_for_event(http, events, skip_pieces=not streams)
-            if not (isinstance(request, api.TextRequest) and streams):
-                return _json(await asyncio.to_thread(request.response, job, self._offering))
-            is_streaming, chunks = True, api.ChunkWriter(request, job, self._offering)
-            return _EventStream(_stream(chunks, first, events), partial(self._release, job))
-        finally:
-            if not is_streaming:
-                self._release(job)
+        at_end.callback(self._release, exchange)
+        job = await loop.run_in_executor(self._tokenizer_thread, request.job, self._offering, body)
+        exchange.job, events = job, _Events()
+        job.emit = lambda event: loop.call_soon_threadsafe(events.put_nowait, event)
+        self._submit(job, request, body)
+        if isinstance(request, api.SamplingRequest) and request.stream:
+            first = await _wait_for_event(http, events, skip_pieces=False)
+            exchange.status = CLIENT_GONE  # unless the stream reaches its end
+            stream = _stream(request.writer(job, self._offering), first, events, exchange)
+            return _EventStream(stream, at_end.pop_all().close)
+        await _wait_for_event(http, events, skip_pieces=True)
+        response = _json(await asyncio.to_thread(request.response, job, self._offering))
+        exchange.status = 200
+        return response
 
-    def _release(self, job: Job | None) -> None:
+    def _release(self, exchange: _Exchange) -> None:
         self._active -= 1
-        if job is not None:
-            self._jobs.cancel(job)
+        if exchange.job is not None:
+            self._jobs.cancel(exchange.job)
+
+    def _record(self, exchange: _Exchange) -> None:
+        seconds = time.monotonic() - exchange.began
+        self._metrics.record(exchange.route, exchange.status, seconds, exchange.job)
 
 
 def _client_gone() -> RequestError:
-    return RequestError(400, "client_disconnected", "the client closed the connection")
+    return RequestError(CLIENT_GONE, "client_disconnected", "the client closed the connection")
 
 
 async def _read_body(http: Request) -> bytes:
@@ -209,13 +246,23 @@ async def _wait_for_event(http: Request, events: _Events, *, skip_pieces: bool) 
 
 
 async def _stream(
-    chunks: api.ChunkWriter, event: TextPiece | RequestError | None, events: _Events
+    writer: api.StreamWriter, piece: TextPiece | None, events: _Events, exchange: _Exchange
 ) -> AsyncIterator[bytes]:
-    for body in chunks.first_chunks():
-        yield b"data: %b\n\n" % msgspec.json.encode(body)
-    while isinstance(event, TextPiece):
-        yield b"data: %b\n\n" % msgspec.json.encode(chunks.chunk(*event))
-        event = await events.get()
-    for body in await asyncio.to_thread(chunks.last_chunks) if event is None else [event.body]:
-        yield b"data: %b\n\n" % msgspec.json.encode(body)
-    yield b"data: [DONE]\n\n"
+    yield _encode(writer.first_events())
+    try:
+        while piece is not None:
+            yield _encode(writer.events(piece))
+            if isinstance(event := await events.get(), RequestError):
+                raise event
+            piece = event
+        last, exchange.status = await asyncio.to_thread(writer.last_events), 200
+    except RequestError as error:
+        last, exchange.status = [writer.failure(error)], error.status
+    yield _encode(last) + writer.ending
+
+
+def _encode(events: list[api.Json]) -> bytes:
+    """Return server-sent events. Those of the Responses API are named after their type."""
+    names = (f"event: {event['type']}\n" if "type" in event else "" for event in events)
+    pairs = zip(names, map(msgspec.json.encode, events), strict=True)
+    return b"".join(b"%bdata: %b\n\n" % (name.encode(), data) for name, data in pairs)

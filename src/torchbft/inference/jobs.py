@@ -12,11 +12,12 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from torchbft.inference.chat.reader import ReplyReader
 from torchbft.inference.decoding import Continuation
 from torchbft.inference.models import MAX_PASS_TOKENS, MAX_TEXT_TOKENS, Generator
-from torchbft.inference.receipts.format import Receipt
+from torchbft.inference.receipts.format import Receipt, digest_of
 from torchbft.inference.token_scores import TokenScore
-from torchbft.primitives.errors import HaltError
+from torchbft.primitives.errors import HaltError, TorchbftError
 
 MAX_TEXTS = 256
 """Texts to embed per request. At 512 tokens each, MiniLM's hidden states take 200 MB."""
@@ -31,7 +32,11 @@ MAX_REQUEST_TOKENS = 1 << 20
 """The same, including the tokens to generate."""
 
 
-class RequestError(Exception):
+CALL_ID_LETTERS = 9
+"""Mistral's templates accept no other length."""
+
+
+class RequestError(TorchbftError):
     """An HTTP error status with a body in OpenAI's format."""
 
     def __init__(self, status: int, code: str, message: str, param: str | None = None) -> None:
@@ -84,11 +89,12 @@ class Choice:
         stop: Strings that end it, and are not part of it.
         continues_prompt: The text directly follows its prompt, unlike a chat reply.
         text: What has been released. It never includes a part of a character or stop string.
-        finish_reason: ``"stop"`` or ``"length"`` once it has ended.
+        finish_reason: ``"stop"``, ``"tool_calls"`` or ``"length"`` once it has ended.
         echo: The text of the prompt, if the response repeats it.
         top: How many of the most likely tokens to report, or None for no log probabilities.
         scores: The log probabilities.
         ties: For a receipt, the positions at which rounding could give another token.
+        reader: Separates the text from reasoning and tool calls, if the reply can have any.
     """
 
     row: Continuation
@@ -100,6 +106,17 @@ class Choice:
     top: int | None = None
     scores: list[TokenScore] = field(default_factory=list)
     ties: list[int] = field(default_factory=list)
+    reader: ReplyReader | None = None
+
+    @property
+    def reasoning(self) -> str:
+        """The reasoning so far."""
+        return self.reader.reasoning if self.reader else ""
+
+    @property
+    def calls(self) -> list[tuple[str, str]]:
+        """The name of each function that it calls, and the arguments as JSON."""
+        return self.reader.calls if self.reader else []
 
     @property
     def scores_prompt(self) -> bool:
@@ -111,11 +128,19 @@ class Choice:
         row, is_end = self.row, token in generator.end_tokens
         row.tokens.append(token)
         decode = partial(generator.decode, after=row.prompt if self.continues_prompt else ())
-        text = decode(row.tokens[:-1] if is_end else row.tokens)
-        forms = text, decode(row.tokens, special=True) if self.stop else ""
+        is_last = is_end or len(row.tokens) >= row.limit
+        if self.reader:  # stop strings apply to the answer, where special tokens are spelled out
+            self.reader.read([] if is_end else [token], is_last=is_last)
+            forms = self.reader.answer, ""
+        else:
+            text = decode(row.tokens[:-1] if is_end else row.tokens)
+            forms = text, decode(row.tokens, special=True) if self.stop else ""
+        text = forms[0]
         cuts = [[form.index(stop) for stop in self.stop if stop in form] for form in forms]
-        if any(cuts) or is_end or len(row.tokens) >= row.limit:
-            self.finish_reason = "stop" if any(cuts) or is_end else "length"
+        if any(cuts) or is_end:
+            self.finish_reason = "tool_calls" if self.calls else "stop"
+        elif is_last:
+            self.finish_reason = "length"
         elif generator.is_open(token):
             return ""
         else:
@@ -129,6 +154,14 @@ class Choice:
         piece = text[len(self.text) :]
         self.text += piece
         return piece
+
+    def check_complete(self, generator: Any) -> None:
+        """Raise RequestError if the text has ended outside its grammar."""
+        row = self.row
+        has_ended = row.grammar and row.tokens[-1] in generator.end_tokens
+        if has_ended and not generator.constraints.is_complete(row.grammar, row.tokens[:-1]):
+            message = "the answer could not be kept within the schema; simplify that"
+            raise RequestError(500, "schema_not_met", message)
 
     def _open_stops(self, text: str) -> list[int]:
         """Return where a stop string may have begun."""
@@ -144,10 +177,11 @@ class Choice:
 
 
 class TextPiece(NamedTuple):
-    """New text of the choice with this number."""
+    """New text and new reasoning of the choice with this number."""
 
     number: int
     text: str
+    reasoning: str = ""
 
 
 @dataclass(eq=False)
@@ -166,6 +200,7 @@ class Job:
         is_cancelled: The client has gone.
         interruptions: How often the group of ranks broke up while computing it.
         is_drafted: Rank 0 computes it alone, and the signers of its receipt check it.
+        digest: That of its request.
         seed: Used unless the request has one.
         nonce: Likewise.
         day: What a chat template takes for today.
@@ -183,6 +218,7 @@ class Job:
     is_cancelled: bool = False
     interruptions: int = 0
     is_drafted: bool = False
+    digest: str = ""
     seed: int = field(default_factory=lambda: secrets.randbits(63))
     nonce: str = field(default_factory=lambda: secrets.token_hex(16))
     day: date = field(default_factory=lambda: datetime.now(UTC).date())
@@ -201,6 +237,25 @@ class Job:
         if self.tokens is not None:
             return [self.tokens.shape[2]] * self.tokens.shape[1]
         return [choice.row.length for choice in self.choices if not choice.finish_reason]
+
+    def deliver(self, number: int, token: int, generator: Generator) -> None:
+        """Append a token to a choice, and emit what that releases."""
+        choice = self.choices[number]
+        known = len(choice.reasoning)
+        piece = TextPiece(number, choice.accept(token, generator), choice.reasoning[known:])
+        if piece.text or piece.reasoning:
+            self.emit(piece)
+
+    def tool_calls(self, number: int) -> list[dict[str, Any]]:
+        """Return a choice's calls in the form of the API. A signer derives the same ids."""
+        return [
+            {
+                "id": digest_of("call", [self.digest, self.nonce, number, place])[:CALL_ID_LETTERS],
+                "type": "function",
+                "function": {"name": name, "arguments": arguments},
+            }
+            for place, (name, arguments) in enumerate(self.choices[number].calls)
+        ]
 
     def can_join(self, batch: Sequence[Job]) -> bool:
         """Return whether this job can be computed together with others."""

@@ -9,9 +9,9 @@ import inspect
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from datetime import date
 from functools import cached_property, partial
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 
 import torch
@@ -19,13 +19,17 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from torchbft.features.rollouts.trainer.model_settings import declared_context
+from torchbft.inference.chat.template import ChatTemplate
 from torchbft.inference.checkpoint import (
     ModelFiles,
     check_model_directory,
     library_errors,
     load_model,
     load_reference,
+    load_tokenizer,
+    require,
 )
+from torchbft.inference.constraints import Constraints
 from torchbft.inference.sentence_modules import (
     NORMALIZED_MEAN,
     POOLED,
@@ -37,13 +41,12 @@ from torchbft.inference.sentence_modules import (
 from torchbft.inference.tensor_parallel.kv_cache import NAMES, cache_argument
 from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.errors import ConfigError
-from torchbft.pytorch.pretrained import date_options
 from torchbft.pytorch.task import load_task
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 
 MAX_TEXT_TOKENS = 512
-"""Tokens per text in the largest request, and the truncation of a plain encoder.
+"""Tokens per text in the largest request.
 
 This bounds the work that rank 0 can demand: attention over 256 such texts takes 3 GB in MiniLM.
 Fewer texts may be longer, up to the same cost and ``MAX_PASS_TOKENS`` each.
@@ -91,7 +94,7 @@ class TextEncoder:
         folder = modules.transformer if modules else folder
         if model is None:
             model = load_model(folder, generates=modules is None, device=device)
-        tokenizer = _load_tokenizer(tokenizer_folder or folder)
+        tokenizer = load_tokenizer(tokenizer_folder or folder)
         if tokenizer.pad_token is None:
             tokenizer.pad_token = tokenizer.eos_token
         if modules and modules.lower_case:  # unlike str.lower, this leaves special tokens intact
@@ -113,20 +116,18 @@ class TextEncoder:
 
     @property
     def max_tokens(self) -> int:
-        """The length to which a text is truncated."""
+        """The most tokens that a text may have."""
         if self.modules and self.modules.max_tokens:
-            return self.modules.max_tokens
-        # One token too many gets a long text rejected, where truncating it would change the result.
-        most = MAX_PASS_TOKENS + 1 if self.modules else MAX_TEXT_TOKENS
-        positions = getattr(self.model.config, "max_position_embeddings", -1)
-        limit: int = getattr(self.tokenizer, "model_max_length", most)
-        return min(most, limit, positions if positions > 0 else most)
+            return min(MAX_PASS_TOKENS, self.modules.max_tokens)
+        positions = getattr(self.model.config, "max_position_embeddings", None) or -1
+        limit: int = getattr(self.tokenizer, "model_max_length", MAX_PASS_TOKENS)
+        return min(MAX_PASS_TOKENS, limit, positions if positions > 0 else limit)
 
     def tokens(self, texts: Texts, prompt_name: str | None = None) -> Tensor:
         """Return ids and mask as int64 (2, B, T), with the named or default prompt prepended.
 
         Raises:
-            ValueError: The model has no such prompt.
+            ValueError: The model has no such prompt, or a text is too long.
         """
         prompts = self.modules.prompts if self.modules else {}
         if prompt_name is not None and prompt_name not in prompts:
@@ -149,8 +150,13 @@ class TextEncoder:
         return embed_in_parts(partial(model, **options), tokens, self.head)
 
     def _encode(self, texts: Texts) -> tuple[Tensor, Tensor]:
-        options = {"truncation": True, "max_length": self.max_tokens}
+        options = {"truncation": True, "max_length": self.max_tokens + 1}  # enough to notice it
         encoded = self.tokenizer(texts, padding=True, return_tensors="pt", **options)
+        if (lengths_B := encoded["attention_mask"].sum(1)).max() > self.max_tokens:
+            raise ValueError(
+                f"text {int(lengths_B.argmax())} has more than the {self.max_tokens} tokens that"
+                " this model reads; split it"
+            )
         return encoded["input_ids"], encoded["attention_mask"]
 
 
@@ -173,13 +179,6 @@ def embed_in_parts(
     return torch.cat([embed(model, part, head) for part in torch.split(tokens, texts, 1)])
 
 
-def _load_tokenizer(folder: Path) -> Any:
-    import transformers
-
-    with library_errors(folder, "name another tokenizer with --tokenizer"):
-        return transformers.AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
-
-
 def _last_logits_only(model: nn.Module) -> dict[str, int]:
     parameters = inspect.signature(model.forward).parameters
     return {"logits_to_keep": 1} if "logits_to_keep" in parameters else {}
@@ -199,6 +198,7 @@ class LanguageModel:
         end_tokens: The ids that end a text.
         cache_argument: The name of the model's argument for its key-value cache.
         options: Further arguments of every forward pass.
+        chat: Its chat template.
     """
 
     def __init__(self, model: Any, tokenizer: Any) -> None:
@@ -210,18 +210,27 @@ class LanguageModel:
         self.end_tokens = frozenset(ends if isinstance(ends, list) else [ends])
         self.cache_argument = _cache_parameter(model)
         self.options = {"use_cache": True, **_last_logits_only(model)}
+        self.chat = ChatTemplate(tokenizer, model.config)
+
+    @cached_property
+    def constraints(self) -> Constraints:
+        """Its grammars. Raises ConfigError without llguidance."""
+        require("llguidance")
+        return Constraints(self.tokenizer, self.vocabulary, self.end_tokens)
+
+    @property
+    def sampling_defaults(self) -> dict[str, Any]:
+        """The sampling parameters that its generation settings give."""
+        settings = self.model.generation_config
+        names = "temperature", "top_p", "top_k", "min_p", "repetition_penalty"
+        found = {name: x for name in names if (x := getattr(settings, name, None)) is not None}
+        return found | ({"temperature": 0.0} if settings.do_sample is False else {})
 
     def encode(self, prompt: str) -> list[int]:
         """Return the tokens of a prompt. An empty one begins a document."""
         tokens = self.tokenizer(prompt, verbose=False)["input_ids"]
         first = self.tokenizer.bos_token_id
         return list(tokens) if tokens or first is None else [first]
-
-    def encode_chat(self, messages: list[dict[str, str]], day: date) -> list[int]:
-        """Return the tokens of a conversation in the model's chat template, up to its reply."""
-        apply = partial(self.tokenizer.apply_chat_template, **date_options(self.tokenizer, day))
-        text = apply(messages, add_generation_prompt=True, tokenize=False)
-        return list(self.tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"])
 
     def decode(
         self, tokens: Sequence[int], after: Sequence[int] = (), *, special: bool = False
@@ -259,6 +268,7 @@ class CharacterModel:
     alphabet: str
     context: int
     end_tokens = frozenset[int]()
+    sampling_defaults = MappingProxyType[str, Any]({})
 
     @property
     def vocabulary(self) -> int:
@@ -266,8 +276,12 @@ class CharacterModel:
         return len(self.alphabet)
 
     def encode(self, prompt: str) -> list[int]:
-        """Return the ids of a prompt's end. Unknown characters get id 0."""
-        return [max(0, self.alphabet.find(character)) for character in prompt[-self.context :]]
+        """Return the ids of a prompt. Raises ValueError if the model cannot read all of it."""
+        if len(prompt) > self.context:
+            raise ValueError(f"the model reads {self.context} characters, got {len(prompt)}")
+        if unknown := {*prompt} - {*self.alphabet}:
+            raise ValueError(f"the model's alphabet lacks {min(unknown)!r}")
+        return [*map(self.alphabet.index, prompt)]
 
     def decode(
         self, tokens: Sequence[int], after: Sequence[int] = (), *, special: bool = False
@@ -294,6 +308,7 @@ class Served:
         heads: Its number of attention heads, or 0 to read it from its config.
         dtype: The dtype of its weights, in which it also computes unless it is a ``WholeModel``.
         sharding_error: Why tensor parallelism is not possible, if the startup check found that.
+        receipt_error: Likewise for receipts.
         drafter: At rank 0, a cheap model that drafts tokens for tensor parallelism.
         held_until: The monotonic time until which another thread needs the whole model in memory.
     """
@@ -304,6 +319,7 @@ class Served:
     heads: int = 0
     dtype: str = "float32"
     sharding_error: str = ""
+    receipt_error: str = ""
     drafter: LanguageModel | None = None
     held_until: float = 0.0
 
@@ -327,7 +343,7 @@ class Served:
         if not model.can_generate() or not _cache_parameter(model):
             return Served(model, encoder, dtype=files.dtype)
         # A tokenizer of its own: the encoder's is reconfigured while another thread decodes.
-        tokenizer = _load_tokenizer(files.tokenizer or files.path)
+        tokenizer = load_tokenizer(files.tokenizer or files.path)
         return Served(model, encoder, LanguageModel(model, tokenizer), dtype=files.dtype)
 
 

@@ -1,4 +1,4 @@
-"""The requests and responses of the OpenAI API.
+"""The OpenAI API: what all routes share, embeddings and completions.
 
 A parameter that would change the answer is honoured or rejected.
 """
@@ -9,17 +9,17 @@ import base64
 import math
 import secrets
 import time
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal, Protocol
 
 import msgspec
 import torch
 from msgspec import Meta
 
-from torchbft.inference.chat_messages import ChatMessage
 from torchbft.inference.decoding import MAX_NEW_TOKENS, Continuation, Sampling
 from torchbft.inference.jobs import (
     MAX_PROMPT_TOKENS,
@@ -29,13 +29,19 @@ from torchbft.inference.jobs import (
     Choice,
     Job,
     RequestError,
+    TextPiece,
     request_shape,
 )
 from torchbft.inference.logprobs import chat_logprobs, completion_logprobs
 from torchbft.inference.models import Generator, LanguageModel, Served
-from torchbft.inference.receipts.format import IGNORED, short_name
+from torchbft.inference.receipts.format import (
+    IGNORED,
+    request_digest,
+    short_name,
+    with_plain_numbers,
+)
 from torchbft.inference.user_code import call_user_code
-from torchbft.primitives.errors import HaltError, UserCodeError
+from torchbft.primitives.errors import ConfigError, HaltError, UserCodeError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.nesting import decode_json
 
@@ -43,32 +49,36 @@ CHECK_RISK = 1e-6
 """Bounds the probability that an error above the tolerance passes Freivalds' check."""
 
 NEUTRAL: dict[str, list[object]] = {
+    "background": [False],
     "best_of": [1],
     "echo": [False],
     "function_call": ["none", "auto"],
     "functions": [[]],
     "logprobs": [False],
     "modalities": [["text"]],
+    "parallel_tool_calls": [False, True],
     "reasoning_effort": ["none"],
     "response_format": [{"type": "text"}],
     "suffix": [""],
     "tool_choice": ["none", "auto"],
     "tools": [[]],
+    "top_logprobs": [0],
+    "truncation": ["disabled"],
     "verbosity": ["medium"],
 }
-"""Parameters that are not implemented, with the values that ask for what the server does anyway."""
+"""Parameters that a route lacks, with the values that ask for what the server does anyway."""
 
 MAX_BODY_BYTES = 1 << 20
 
 Json = dict[str, Any]
 _Stop = Annotated[str, Meta(max_length=1024)]
-_NewTokens = Annotated[int, Meta(ge=1)]
-_TopCount = Annotated[int, Meta(ge=0, le=20)]
+TopCount = Annotated[int, Meta(ge=0, le=20)]
 _Texts = str | Annotated[list[int | str | list[int]], Meta(min_length=1)]
 _Penalty = Annotated[float, Meta(ge=-2, le=2)]
 
 
-def _invalid(code: str, message: object, param: str | None = None) -> RequestError:
+def invalid(code: str, message: object, param: str | None = None) -> RequestError:
+    """Return an error with status 400."""
     return RequestError(400, code, str(message), param)
 
 
@@ -78,14 +88,14 @@ def _split_texts(given: Any, most: int, param: str) -> list[Any]:
         return [given]
     if len(kinds) > 1 or len(given) > most:
         message = f"{param} must be at most {most} strings, or as many lists of token ids"
-        raise _invalid("invalid_value", message, param)
+        raise invalid("invalid_value", message, param)
     return [*given]
 
 
 def _check_tokens(tokens: Iterable[int], vocabulary: int, param: str) -> None:
     if unknown := [token for token in tokens if not 0 <= token < vocabulary]:
         message = f"there is no token {unknown[0]}; the model's ids are 0 to {vocabulary - 1}"
-        raise _invalid("invalid_value", message, param)
+        raise invalid("invalid_value", message, param)
 
 
 @dataclass(frozen=True)
@@ -125,14 +135,18 @@ class Offering:
         if asked is not None and not 0 <= asked <= most:
             why = "--shards-only" if self.shards_only else f"2f+1 for {self.peers} peers"
             message = f"redundancy must be between 0 and {most} ({why}), got {asked}"
-            raise _invalid("invalid_value", message, "redundancy")
+            raise invalid("invalid_value", message, "redundancy")
         if asked == 0 and self.f == 0:
             message = f"checked tensor parallelism needs at least 4 peers, got {self.peers}"
-            raise _invalid("invalid_value", message, "redundancy")
+            raise invalid("invalid_value", message, "redundancy")
         return self.redundancy if asked is None else asked
 
+    def extension_fields(self, job: Job) -> Json:
+        """Return the fields that extend a whole response."""
+        return self.assurance_fields(job) | ({"receipt": job.receipt} if job.receipt else {})
+
     def assurance_fields(self, job: Job) -> Json:
-        """Return the fields that extend every response."""
+        """Return those fields without the receipt."""
         done, mode = job.assurance, "redundant" if job.redundancy else "tensor_parallel"
         outliers = {str(rank): reason for rank, reason in sorted(done.outliers.items())}
         risk = done.risk if job.redundancy else CHECK_RISK
@@ -160,25 +174,36 @@ class ApiRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     nonce: Annotated[str, Meta(max_length=256)] = ""
     id_prefix: ClassVar[str]
 
-    def job(self, offering: Offering, **chosen: Any) -> Job:
+    @classmethod
+    def prepare(cls, fields: Json) -> None:
+        """Rewrite the spellings that only some clients use. Raises RequestError."""
+
+    def job(self, offering: Offering, body: bytes, **chosen: Any) -> Job:
         """Tokenize the request, with ``chosen`` fields of ``Job``. Raises RequestError."""
         if self.receipt and not offering.has_keys:
             message = "ranks that meet without a run file have no keys; start them with --run"
-            raise _invalid("receipts_unavailable", message, "receipt")
+            raise invalid("receipts_unavailable", message, "receipt")
+        if self.receipt and offering.served.receipt_error:
+            raise invalid("receipts_unavailable", offering.served.receipt_error, "receipt")
         name = f"{self.id_prefix}-{secrets.token_hex(12)}"
         job = Job(name, offering.choose_redundancy(self.redundancy), **chosen)
+        job.nonce = self.nonce or job.nonce
+        if self.receipt:  # if rank 0 chose the seed, it could try many
+            job.digest = request_digest(decode_json(body))
+            job.seed = int(job.digest[:16], 16) >> 1
         # A vote in half precision would choose tokens that the signers reject.
         uses_session = self.redundancy is not None and offering.served.dtype == "float32"
         if self.receipt and not uses_session and not offering.shards_only:
             job.is_drafted, job.redundancy = True, 0
         offering.check_name(self.model)
         try:
-            self._fill(job, offering.served)
-        except UserCodeError as error:
-            raise _invalid("invalid_input", f"cannot tokenize the input: {error}") from None
+            self.fill(job, offering.served)
+        except (UserCodeError, ConfigError) as error:
+            raise invalid("invalid_input", f"cannot use the input: {error}") from None
         return job
 
-    def _fill(self, job: Job, served: Served) -> None:
+    def fill(self, job: Job, served: Served) -> None:
+        """Give a job its tokens or its choices. Raises RequestError or UserCodeError."""
         raise NotImplementedError
 
     def response(self, job: Job, offering: Offering) -> Json:
@@ -186,26 +211,31 @@ class ApiRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         raise NotImplementedError
 
 
-def parse[R: "ApiRequest"](body: bytes, kind: type[R]) -> R:
+def parse[R: ApiRequest](body: bytes, kind: type[R]) -> R:
     """Decode a request. A null is the same as an absent parameter. Raises RequestError."""
     if len(body) > MAX_BODY_BYTES:
         raise RequestError(413, "request_too_large", f"the limit is {MAX_BODY_BYTES} bytes")
     try:
-        fields = decode_json(body, Json) | dict.fromkeys(IGNORED)
-        if fields.get("best_of") == fields.get("n"):
-            fields["best_of"] = None
-        if kind is CompletionRequest and fields.get("prompt", "") is None:
-            fields["prompt"] = ""
-        known = {field.name for field in msgspec.structs.fields(kind)}
-        for name, value in fields.items():
-            allowed = [(type(neutral), neutral) for neutral in (None, *NEUTRAL.get(name, ()))]
-            if name not in known and (type(value), value) not in allowed:
-                message = f"{name[:80]!r} is not supported; use only {', '.join(sorted(known))}"
-                raise _invalid("unsupported_parameter", message, name[:80])
+        fields = with_plain_numbers(decode_json(body, Json))
+    except msgspec.DecodeError as error:
+        raise invalid("invalid_value", str(error)[:400]) from None
+    return parse_fields(fields | dict.fromkeys(IGNORED), kind)
+
+
+def parse_fields[R: ApiRequest](fields: Json, kind: type[R]) -> R:
+    """Do the same for a decoded body."""
+    kind.prepare(fields)
+    known = {*kind.__struct_fields__}
+    for name, value in fields.items():
+        allowed = [(type(neutral), neutral) for neutral in (None, *NEUTRAL.get(name, ()))]
+        if name not in known and (type(value), value) not in allowed:
+            message = f"{name[:80]!r} is not supported; use only {', '.join(sorted(known))}"
+            raise invalid("unsupported_parameter", message, name[:80])
+    try:
         given = {name: fields[name] for name in known if fields.get(name) is not None}
         return msgspec.convert(given, kind, str_keys=True)
     except msgspec.DecodeError as error:
-        raise _invalid("invalid_value", str(error)[:400]) from None
+        raise invalid("invalid_value", str(error)[:400]) from None
 
 
 class EmbeddingsRequest(ApiRequest, kw_only=True):
@@ -217,11 +247,12 @@ class EmbeddingsRequest(ApiRequest, kw_only=True):
     dimensions: Annotated[int, Meta(ge=1)] | None = None
     id_prefix: ClassVar[str] = "embd"
 
-    def _fill(self, job: Job, served: Served) -> None:
+    def fill(self, job: Job, served: Served) -> None:
+        """See ``ApiRequest.fill``."""
         assert served.encoder is not None
         if self.dimensions and self.dimensions > (width := served.encoder.width):
             message = f"dimensions must be at most {width}, got {self.dimensions}"
-            raise _invalid("invalid_value", message, "dimensions")
+            raise invalid("invalid_value", message, "dimensions")
         texts = _split_texts(self.input, MAX_TEXTS, "input")
         try:
             if isinstance(texts[0], str):
@@ -230,12 +261,12 @@ class EmbeddingsRequest(ApiRequest, kw_only=True):
                 job.tokens = self._pad(texts, served.encoder)
             request_shape(*job.tokens.shape[1:])
         except HaltError as error:
-            raise _invalid("invalid_input", error, "input") from None
+            raise invalid("invalid_input", error, "input") from None
 
     def _pad(self, texts: list[list[int]], encoder: Any) -> torch.Tensor:
         if self.prompt_name or not all(0 < len(ids) <= encoder.max_tokens for ids in texts):
             message = f"a text must have 1 to {encoder.max_tokens} token ids, and no prompt_name"
-            raise _invalid("invalid_input", message, "input")
+            raise invalid("invalid_input", message, "input")
         _check_tokens(chain(*texts), len(encoder.tokenizer), "input")
         padded = encoder.tokenizer.pad({"input_ids": texts}, return_tensors="pt")
         return torch.stack([padded["input_ids"], padded["attention_mask"]])
@@ -257,11 +288,7 @@ class EmbeddingsRequest(ApiRequest, kw_only=True):
         data = [{"object": "embedding", "index": i, "embedding": row} for i, row in enumerate(rows)]
         usage = {"prompt_tokens": used, "total_tokens": used}
         body = {"id": job.id, "object": "list", "model": offering.name, "data": data}
-        return body | {"usage": usage} | offering.assurance_fields(job) | _receipt_field(job)
-
-
-def _receipt_field(job: Job) -> Json:
-    return {"receipt": job.receipt} if job.receipt else {}
+        return body | {"usage": usage} | offering.extension_fields(job)
 
 
 class _StreamOptions(msgspec.Struct):
@@ -271,7 +298,7 @@ class _StreamOptions(msgspec.Struct):
 def _check_lengths(generator: Generator, rows: int, prompt: int, new: int) -> None:
     if isinstance(generator, LanguageModel) and prompt + new > generator.context:
         message = f"{prompt} prompt tokens and {new} new ones exceed {generator.context}"
-        raise _invalid("context_length_exceeded", f"{message}, the model's context length")
+        raise invalid("context_length_exceeded", f"{message}, the model's context length")
     for what, count, most in (
         ("choices", rows, MAX_ROWS),
         ("new tokens per choice", new, max(generator.context, MAX_NEW_TOKENS)),
@@ -279,26 +306,72 @@ def _check_lengths(generator: Generator, rows: int, prompt: int, new: int) -> No
         ("tokens in all choices", rows * (prompt + new), MAX_REQUEST_TOKENS),
     ):
         if count > most:
-            raise _invalid("invalid_value", f"a request may have {most} {what}, got {count}")
+            raise invalid("invalid_value", f"a request may have {most} {what}, got {count}")
 
 
-class TextRequest(ApiRequest, kw_only=True):
-    """The parameters of both routes that generate text."""
+class StreamWriter(Protocol):
+    """Builds the events of one streamed response.
+
+    Attributes:
+        ending: What follows the last event.
+    """
+
+    ending: bytes
+
+    def first_events(self) -> list[Json]:
+        """Return the events before any text."""
+
+    def events(self, piece: TextPiece) -> list[Json]:
+        """Return the events for a piece of a choice."""
+
+    def last_events(self) -> list[Json]:
+        """Return the events for the finished job. Raises RequestError."""
+
+    def failure(self, error: RequestError) -> Json:
+        """Return the event for an error."""
+
+
+class SamplingRequest(ApiRequest, kw_only=True):
+    """The parameters of all routes that generate text. None stands for the model's setting."""
 
     temperature: Annotated[float, Meta(ge=0, le=2)] | None = None
-    top_p: Annotated[float, Meta(ge=0, le=1)] = 1.0
+    top_p: Annotated[float, Meta(ge=0, le=1)] | None = None
+    top_k: Annotated[int, Meta(ge=-1, le=2**31)] | None = None
+    min_p: Annotated[float, Meta(ge=0, le=1)] | None = None
+    repetition_penalty: Annotated[float, Meta(ge=0.1, le=10)] | None = None
     seed: Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)] | None = None
-    n: Annotated[int, Meta(ge=1, le=MAX_ROWS)] = 1
-    stop: _Stop | Annotated[list[_Stop], Meta(max_length=64)] = []
     presence_penalty: _Penalty = 0.0
     frequency_penalty: _Penalty = 0.0
+    stream: bool = False
+    stream_options: _StreamOptions | None = None
+
+    def writer(self, job: Job, offering: Offering) -> StreamWriter:
+        """Return the writer of a streamed response."""
+        raise NotImplementedError
+
+
+class TextRequest(SamplingRequest, kw_only=True):
+    """The parameters of both routes that have choices."""
+
+    n: Annotated[int, Meta(ge=1, le=MAX_ROWS)] = 1
+    stop: _Stop | Annotated[list[_Stop], Meta(max_length=64)] = []
     logit_bias: Annotated[
         dict[int, Annotated[float, Meta(ge=-100, le=100)]], Meta(max_length=1024)
     ] = {}
-    stream: bool = False
-    stream_options: _StreamOptions | None = None
     objects: ClassVar[tuple[str, str]]
     """The ``object`` of a response and of a chunk."""
+
+    @classmethod
+    def prepare(cls, fields: Json) -> None:
+        """See ``ApiRequest.prepare``."""
+        if fields.get("best_of") == fields.get("n"):
+            fields["best_of"] = None
+
+    def _sampling(self, generator: Generator, seed: int) -> Sampling:
+        given = {name: getattr(self, name) for name in Sampling.__struct_fields__}
+        settings = {"temperature": 1.0, "seed": seed, **generator.sampling_defaults}
+        settings |= {name: value for name, value in given.items() if value is not None}
+        return Sampling(**settings | {"top_k": max(0, settings.get("top_k", 0))})
 
     def _add_choices(
         self,
@@ -315,28 +388,21 @@ class TextRequest(ApiRequest, kw_only=True):
         _check_tokens(self.logit_bias, generator.vocabulary, "logit_bias")
         _check_tokens(chain(*prompts), generator.vocabulary, "prompt")
         if not all(prompts):
-            raise _invalid("invalid_value", "a prompt has no tokens", "prompt")
+            raise invalid("invalid_value", "a prompt has no tokens", "prompt")
         _check_lengths(generator, len(prompts) * self.n, longest, limit)
-        samples = self.top_p < 1 or self.n > 1
-        sampling = Sampling(
-            float(samples) if self.temperature is None else self.temperature,
-            self.top_p,
-            job.seed if self.seed is None else self.seed,
-            self.presence_penalty,
-            self.frequency_penalty,
-            self.logit_bias,
-        )
+        sampling, used = self._sampling(generator, job.seed), Counter[object]()
         stop = [*filter(None, [self.stop] if isinstance(self.stop, str) else self.stop)]
-        job.choices = [
-            Choice(Continuation(prompt, limit, sampling, variant), stop, not is_chat, top=top)
-            for prompt in prompts
-            for variant in range(self.n)
-        ]
+        for prompt in (prompt for prompt in prompts for _ in range(self.n)):
+            # With a seed, a prompt gets the texts that it would get in a request of its own.
+            used[key := None if self.seed is None else tuple(prompt)] += 1
+            row = Continuation(prompt, limit, sampling, used[key] - 1)
+            job.choices.append(Choice(row, stop, not is_chat, top=top))
 
-    def _content(self, text: str, *, is_chunk: bool, is_first: bool) -> Json:
+    def _content(self, job: Job, index: int) -> Json:
         raise NotImplementedError
 
     def _ending(self, choice: Choice, generator: Any) -> Json:
+        choice.check_complete(generator)
         describe = completion_logprobs if choice.continues_prompt else chat_logprobs
         logprobs = None if choice.top is None else describe(choice, generator)
         return {"finish_reason": choice.finish_reason, "logprobs": logprobs}
@@ -350,17 +416,19 @@ class TextRequest(ApiRequest, kw_only=True):
         """Return the response for a finished job."""
         choices = [
             {"index": index}
-            | self._content((choice.echo or "") + choice.text, is_chunk=False, is_first=True)
+            | self._content(job, index)
             | self._ending(choice, offering.served.generator)
             for index, choice in enumerate(job.choices)
         ]
         body = {"id": job.id, "object": self.objects[0], "created": int(time.time())}
         body |= {"model": offering.name, "choices": choices, "usage": self._usage(job)}
-        return body | offering.assurance_fields(job) | _receipt_field(job)
+        return body | offering.extension_fields(job)
 
 
 class ChunkWriter:
-    """Builds the chunks of one streamed response."""
+    """A ``StreamWriter`` for a response with choices."""
+
+    ending = b"data: [DONE]\n\n"
 
     def __init__(self, request: TextRequest, job: Job, offering: Offering) -> None:
         self._request, self._job, self._offering = request, job, offering
@@ -368,31 +436,42 @@ class ChunkWriter:
         self._head["model"] = offering.name
         self._begun: set[int] = set()
 
-    def chunk(self, index: int, text: str, *, is_last: bool = False) -> Json:
-        """Return the chunk for a piece of a choice."""
-        choice, is_first = self._job.choices[index], index not in self._begun
-        self._begun.add(index)
-        text = (choice.echo or "") * is_first + text
-        content = self._request._content(text, is_chunk=True, is_first=is_first)
-        if is_last:
-            content |= self._request._ending(choice, self._offering.served.generator)
-        return self._head | {"choices": [{"index": index, "finish_reason": None} | content]}
+    def first_events(self) -> list[Json]:
+        """See ``StreamWriter``."""
+        return []
 
-    def first_chunks(self) -> list[Json]:
-        """Begin several replies in order: the ``openai`` client numbers them as they arrive."""
-        count = self._request.n if isinstance(self._request, ChatRequest) else 1
-        return [self.chunk(index, "") for index in range(count)] if count > 1 else []
+    def events(self, piece: TextPiece) -> list[Json]:
+        """See ``StreamWriter``."""
+        return [self._chunk(*piece)]
 
-    def last_chunks(self) -> list[Json]:
+    def last_events(self) -> list[Json]:
         """Return each choice's finish reason, then the usage if asked. They carry the assurance."""
         job, options = self._job, self._request.stream_options
-        chunks = [self.chunk(index, "", is_last=True) for index in range(len(job.choices))]
+        chunks = [x for index in range(len(job.choices)) for x in self._closing_chunks(index)]
         if options and options.include_usage:
             chunks.append(self._head | {"choices": [], "usage": self._request._usage(job)})
         elif options is None and isinstance(self._request, CompletionRequest):
             chunks[-1]["usage"] = self._request._usage(job)
-        chunks[-1] |= _receipt_field(job)
+        chunks[-1] |= self._offering.extension_fields(job)
         return [chunk | self._offering.assurance_fields(job) for chunk in chunks]
+
+    def failure(self, error: RequestError) -> Json:
+        """See ``StreamWriter``."""
+        return error.body
+
+    def _content(self, index: int, text: str, reasoning: str, *, is_first: bool) -> Json:
+        return {"text": (self._job.choices[index].echo or "") * is_first + text}
+
+    def _chunk(self, index: int, text: str, reasoning: str = "") -> Json:
+        content = self._content(index, text, reasoning, is_first=index not in self._begun)
+        self._begun.add(index)
+        choice = {"index": index, "finish_reason": None, "logprobs": None} | content
+        return self._head | {"choices": [choice]}
+
+    def _closing_chunks(self, index: int) -> list[Json]:
+        chunk, generator = self._chunk(index, ""), self._offering.served.generator
+        chunk["choices"][0] |= self._request._ending(self._job.choices[index], generator)
+        return [chunk]
 
 
 class CompletionRequest(TextRequest, kw_only=True):
@@ -401,11 +480,19 @@ class CompletionRequest(TextRequest, kw_only=True):
     prompt: _Texts
     max_tokens: Annotated[int, Meta(ge=0)] | None = None
     echo: bool = False
-    logprobs: _TopCount | bool = False
+    logprobs: TopCount | bool = False
     id_prefix: ClassVar[str] = "cmpl"
     objects: ClassVar[tuple[str, str]] = ("text_completion", "text_completion")
 
-    def _fill(self, job: Job, served: Served) -> None:
+    @classmethod
+    def prepare(cls, fields: Json) -> None:
+        """See ``ApiRequest.prepare``."""
+        super().prepare(fields)
+        if fields.get("prompt", "") is None:
+            fields["prompt"] = ""
+
+    def fill(self, job: Job, served: Served) -> None:
+        """See ``ApiRequest.fill``."""
         generator, texts = served.generator, _split_texts(self.prompt, MAX_ROWS, "prompt")
         assert generator is not None
         prompts = [
@@ -419,44 +506,9 @@ class CompletionRequest(TextRequest, kw_only=True):
             if self.echo:
                 choice.echo = text if isinstance(text, str) else generator.decode(text)
 
-    def _content(self, text: str, *, is_chunk: bool, is_first: bool) -> Json:
-        return {"text": text, "logprobs": None}
+    def _content(self, job: Job, index: int) -> Json:
+        return {"text": (job.choices[index].echo or "") + job.choices[index].text}
 
-
-class ChatRequest(TextRequest, kw_only=True):
-    """The body of ``/v1/chat/completions``."""
-
-    messages: Annotated[list[ChatMessage], Meta(min_length=1)]
-    max_tokens: _NewTokens | None = None
-    max_completion_tokens: _NewTokens | None = None
-    logprobs: bool = False
-    top_logprobs: _TopCount = 0
-    id_prefix: ClassVar[str] = "chatcmpl"
-    objects: ClassVar[tuple[str, str]] = ("chat.completion", "chat.completion.chunk")
-
-    def _fill(self, job: Job, served: Served) -> None:
-        generator = served.generator
-        if not isinstance(generator, LanguageModel) or not generator.tokenizer.chat_template:
-            raise _invalid(
-                "no_chat_template", "the model has no chat template; use /v1/completions"
-            )
-        if len(limits := {self.max_tokens, self.max_completion_tokens} - {None}) > 1:
-            message = "max_tokens and max_completion_tokens differ; pass only one"
-            raise _invalid("invalid_value", message, "max_tokens")
-        messages = [message.for_template() for message in self.messages]
-        prompt = call_user_code(partial(generator.encode_chat, messages, job.day))
-        rest = max(1, min(MAX_REQUEST_TOKENS // self.n, generator.context) - len(prompt))
-        top = self.top_logprobs if self.logprobs or self.top_logprobs else None
-        self._add_choices(job, served, [prompt], next(iter(limits), 0) or rest, top, is_chat=True)
-
-    def _content(self, text: str, *, is_chunk: bool, is_first: bool) -> Json:
-        message = {"role": "assistant", "content": text} if is_first else {"content": text}
-        return {"delta" if is_chunk else "message": message, "logprobs": None}
-
-
-KINDS: dict[str, type[ApiRequest]] = {
-    "chat.completion": ChatRequest,
-    "text_completion": CompletionRequest,
-    "list": EmbeddingsRequest,
-}
-"""The requests by the ``object`` of their response."""
+    def writer(self, job: Job, offering: Offering) -> ChunkWriter:
+        """Return the writer of a streamed response."""
+        return ChunkWriter(self, job, offering)

@@ -11,6 +11,7 @@ import torch
 from safetensors import safe_open
 from torch import Tensor
 
+from torchbft.inference.widened import widen_quantized_
 from torchbft.tensors.quantized import keep_layout_
 
 TOLERANCES = {"float32": 1e-3, "float16": 0.02, "bfloat16": 0.1}
@@ -41,6 +42,8 @@ def load_plain(auto: Any, folder: Path, dtype: str = "float32") -> Any:
     if unused := unused_keys(model, report["unexpected_keys"]):
         raise ValueError(f"{unused[0]} is unused: a wrong config.json, or an unknown quantization")
     keep_layout_(model)
+    if dtype == "float32":
+        widen_quantized_(model)
     return model.eval()
 
 

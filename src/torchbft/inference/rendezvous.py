@@ -334,6 +334,11 @@ class FrontRendezvous(_Rendezvous):
             self._admissions.exclude(reasons)
             return dict(self._admissions.excluded)
 
+    def count_up(self) -> int:
+        """Return how many ranks can take part."""
+        with self._changed:
+            return self._admissions.count_up(time.monotonic())
+
     def has_returning_rank(self) -> bool:
         """Return whether the session should be replaced."""
         with self._changed:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from torchbft.inference.decoding import Continuation, Decoding
-from torchbft.inference.jobs import Job, TextPiece
+from torchbft.inference.jobs import Job
 from torchbft.inference.models import Generator
 from torchbft.inference.token_scores import TokenScore
 
@@ -90,8 +90,7 @@ class RunningBatches:
                     choice.ties.append(len(choice.row.tokens))
                 if choice.top is not None and not choice.scores_prompt:
                     choice.scores.append(TokenScore.of(logits_V, token, choice.top))
-                if piece := choice.accept(token, self._generator):
-                    job.emit(TextPiece(number, piece))
+                job.deliver(number, token, self._generator)
             except Exception as error:  # noqa: BLE001 - so may the tokenizer
                 self._errors[job] = error
         keep = [

@@ -16,7 +16,8 @@ import torch
 from torch import Tensor, nn
 
 from torchbft.inference.decoding import Continuation
-from torchbft.inference.jobs import Assurance, Choice, Job, RequestError, RequestQueue, TextPiece
+from torchbft.inference.jobs import Assurance, Choice, Job, RequestError, RequestQueue
+from torchbft.inference.monitoring import Health
 from torchbft.inference.openai_api import Offering
 from torchbft.inference.rendezvous import HELLO_SECONDS, FrontRendezvous
 from torchbft.inference.serving import (
@@ -58,6 +59,12 @@ class Scheduler:
         self._offering, self._jobs, self._rendezvous, self._log = offering, jobs, rendezvous, log
         self._excluded: dict[int, str] = {}
         self._batch: list[Job] = []
+        self._has_started = False
+
+    def health(self) -> Health:
+        """Return whether requests can be answered now. Any thread may call this."""
+        up = self._rendezvous.count_up()
+        return Health(self._has_started and up >= self._offering.peers - self._offering.f, up)
 
     def run(self, on_ready: Callable[[], None] = lambda: None) -> None:
         """Serve until Ctrl-C, and then stop the other ranks.
@@ -102,6 +109,7 @@ class Scheduler:
             self._record(rank)
             _log.info("the ranks have connected; checking them with a first forward pass")
             self._warm_up(rank)
+            self._has_started = True
             on_ready()
             _log.info("ready with %d of %d ranks", group.size() - len(rank.excluded), group.size())
             call_user_code(partial(self._serve, rank, min(HEARTBEAT_SECONDS, timeout / 3)))
@@ -210,8 +218,8 @@ class Scheduler:
         for (job, number), tokens in zip(rows, tokens_BS.tolist(), strict=True):
             choice = job.choices[number]
             for token in (token for token in tokens if token >= 0):
-                if not choice.finish_reason and (piece := choice.accept(token, generator)):
-                    job.emit(TextPiece(number, piece))
+                if not choice.finish_reason:
+                    job.deliver(number, token, generator)
             keep.append(not choice.finish_reason and not job.is_cancelled)
         for job in dict.fromkeys(job for job, _ in rows):
             job.assurance.add(assurance)

@@ -142,6 +142,10 @@ class Admissions:
         present = {0, *self._reachable(now), *self._faulty}
         return [rank for rank in range(self._peers) if rank not in present]
 
+    def count_up(self, now: float) -> int:
+        """Return how many ranks are reachable, and have not been caught cheating."""
+        return self._peers - len(self.missing(now)) - len(self._faulty)
+
     def _returning(self, now: float) -> list[int]:
         current = self.session.id if self.session else b""
         outside = {r for r, hello in self._reachable(now).items() if hello.session != current}

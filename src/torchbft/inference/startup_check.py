@@ -20,8 +20,10 @@ from torchbft.inference.plain_model import check_same_output
 from torchbft.inference.tensor_parallel import kv_cache
 from torchbft.inference.tensor_parallel.parallel import parallelize
 from torchbft.inference.tensor_parallel.sharding import StoredLinear
+from torchbft.inference.token_scores import WholeModel, forced_logits
 from torchbft.inference.user_code import call_user_code
 from torchbft.primitives.errors import TorchbftError
+from torchbft.primitives.rl import Rl
 from torchbft.pytorch.devices import device_memory
 
 _log = logging.getLogger(__name__)
@@ -29,7 +31,7 @@ _log = logging.getLogger(__name__)
 
 @torch.no_grad()
 def check_served(served: Served, files: ModelFiles, peers: int, memory: int) -> Served:
-    """Check a model, and return it with its ``sharding_error``.
+    """Check a model, and return it with its ``sharding_error`` and ``receipt_error``.
 
     Args:
         served: The model.
@@ -55,6 +57,9 @@ def check_served(served: Served, files: ModelFiles, peers: int, memory: int) -> 
             _log.warning("no memory for the plain model, so the weights are not compared with it")
         _compare(served, served.model, plain)
 
+    if getattr(plain, "hf_quantizer", None) and isinstance(served.generator, LanguageModel):
+        served = replace(served, receipt_error=_receipt_error(served, served.generator))
+
     def try_sharding() -> None:
         parallel = parallelize(served.model, min(peers, 4))
         if isinstance(generator := served.generator, LanguageModel):
@@ -72,6 +77,16 @@ def check_served(served: Served, files: ModelFiles, peers: int, memory: int) -> 
         is_hybrid = failure.code == "kv-cache-unsupported"
         error = "its cache is not a plain key-value cache" if is_hybrid else failure.what
     return replace(served, sharding_error=error)
+
+
+def _receipt_error(served: Served, generator: LanguageModel) -> str:
+    """Return why signers would reject honest answers, as when activations are quantized too."""
+    with WholeModel(served).using(holds=False) as model:
+        for text, logits_V in _generate(generator, model):
+            (read_V,) = forced_logits(generator, model, [*text, 0], len(text))
+            if not (logits_V.cpu() - read_V).abs().max() <= Rl().tolerance / 2:
+                return "this quantization makes the logits depend on the batch"
+    return ""
 
 
 def _compare(served: Served, model: Any, plain: Any) -> None:
@@ -101,10 +116,16 @@ def _generate(generator: LanguageModel, model: Any) -> Iterator[tuple[list[int],
 def describe_served(served: Served, *, shards_only: bool = False) -> str:
     """Return the routes and modes that a checked model supports."""
     template = getattr(getattr(served.generator, "tokenizer", None), "chat_template", None)
-    routes = {"chat": template, "completions": served.generator, "embeddings": served.encoder}
+    routes = {
+        "chat": template,
+        "responses": template,
+        "completions": served.generator,
+        "embeddings": served.encoder,
+    }
     modes = {"tensor parallelism": not served.sharding_error, "redundancy": not shards_only}
     what, how = (
         ", ".join(filter(choices.__getitem__, choices)) or "none" for choices in (routes, modes)
     )
     reason = f" (cannot be sharded: {served.sharding_error})" if served.sharding_error else ""
+    reason += f"; no receipts: {served.receipt_error}" if served.receipt_error else ""
     return f"routes: {what}; dtype: {served.dtype}; modes: {how}{reason}"

@@ -48,6 +48,8 @@ class TokenScore(Wire, frozen=True):
     def is_close(self, logits_V: Tensor, token: int, count: int, tolerance: float) -> bool:
         """Return whether rounding can explain the difference from ``TokenScore.of``."""
         values_V, listed = _log_probs(logits_V), dict(self.top)
+        if max(listed, default=0) >= len(values_V):
+            return False
         best, values = values_V.topk(min(count, len(values_V)))[0].tolist(), [*listed.values()]
         pairs = [
             (value, float(values_V[entry])) for entry, value in (*self.top, (token, self.value))

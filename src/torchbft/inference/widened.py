@@ -37,8 +37,15 @@ class _Widened(nn.Module):
         return weight.float()
 
 
+def widen_quantized_(model: nn.Module) -> None:
+    """Make the 4-bit layers of bitsandbytes compute in float32, whatever their checkpoint says."""
+    for layer in (layer for layer in model.modules() if hasattr(layer, "compute_type_is_set")):
+        vars(layer).update(compute_dtype=torch.float32, compute_type_is_set=True)
+
+
 def widen_(model: nn.Module) -> None:
     """Make a model compute in float32. Its parameters do not change, and may be shared."""
+    widen_quantized_(model)
     for layer in [*model.modules()]:
         for name, buffer in [*layer.named_buffers(recurse=False)]:
             setattr(layer, name, buffer.float() if buffer.dtype in HALF else buffer)

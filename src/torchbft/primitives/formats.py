@@ -494,6 +494,9 @@ class Format:
     # Version 8
 
     has_short_rounds = _addition(8, "[Short rounds](docs/protocol/waits.md#short-rounds)")
+    exports_tokenizers = _addition(
+        8, "An export has [the tokenizer](docs/protocol/configuration.md#export-and-verification)"
+    )
     has_averages = Flag(
         8,
         (

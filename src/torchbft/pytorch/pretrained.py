@@ -124,7 +124,7 @@ def uses_date(tokenizer: Any) -> bool:
     return "strftime_now" in str(getattr(tokenizer, "chat_template", ""))
 
 
-def date_options(tokenizer: Any, day: date) -> dict[str, Any]:
+def date_options(tokenizer: Any, day: date, tools: object = None) -> dict[str, Any]:
     """Return the arguments with which ``apply_chat_template`` takes ``day`` for today.
 
     A template that prints the date then gives the same text on every machine.
@@ -136,4 +136,4 @@ def date_options(tokenizer: Any, day: date) -> dict[str, Any]:
         f"|replace('%{directive}', '{day:%{directive}}')" for directive in _DATE_DIRECTIVES
     )
     macro = "{% macro strftime_now(format) %}{{ format" + filters + " }}{% endmacro %}\n"
-    return {"chat_template": macro + tokenizer.get_chat_template()}
+    return {"chat_template": macro + tokenizer.get_chat_template(tools=tools)}

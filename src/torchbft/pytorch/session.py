@@ -35,7 +35,7 @@ from torchbft.primitives.site_metrics import RoundMetrics
 from torchbft.pytorch.counted_loops import CountedLoops
 from torchbft.pytorch.data import Batch, MapStyle
 from torchbft.pytorch.driver import LoopDriver, LoopOptions
-from torchbft.pytorch.export.configuration import save_configuration
+from torchbft.pytorch.export.configuration import save_configuration, tokenizer_of
 from torchbft.pytorch.export.model_config import update_model_config
 from torchbft.pytorch.extensions.base import (
     LossFunction,
@@ -798,7 +798,8 @@ def join(
         if len(spec.members) == 1:
             swarm.on_round(partial(rehearsal.note_rate, _as_tuple(optimizer)))
     if directory is not None:
-        update_model_config(swarm.model, directory, spec)
+        known = tokenizer_of(swarm.model) if tokenizer is None else tokenizer
+        update_model_config(swarm.model, directory, spec, known)
     if directory is not None and process_group is None:
         notebooks.remember_session(directory, swarm._driver)
         swarm._join_again = partial(join, **arguments)

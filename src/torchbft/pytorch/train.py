@@ -169,7 +169,7 @@ def train_with(
         extensions=extensions,
     ) as swarm:
         if folder is not None:
-            update_model_config(model, folder, run)
+            update_model_config(model, folder, run, tokenizer_of(task))
         evaluated_step = swarm.state.inner_step
 
         def measure(round: int) -> tuple[float, float | None] | None:

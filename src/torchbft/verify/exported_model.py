@@ -153,10 +153,13 @@ class ExportedModel:
                 what, hint = f"{key!r} was not written as agreed", "check the disk, and try again"
                 raise StorageError(what, code="export-differs", where=str(path), hint=hint)
 
-    def save_safetensors(self, path: Path) -> None:
+    def save_safetensors(self, path: Path, header: Mapping[str, str] = {}) -> None:
         """Write one safetensors file atomically, and read it back. Raises ``StorageError``."""
         metadata = {
-            **self._config.metadata,
+            **{
+                key: x for key, x in self._config.metadata.items() if not key.startswith("torchbft")
+            },
+            **header,
             "format": "pt",
             "torchbft_run_id": self._checkpoint.run.run_id.hex(),
             "torchbft_tuned_from" if self._is_tuned else "torchbft_root": self._root.hex(),

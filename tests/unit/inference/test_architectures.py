@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import openai
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
@@ -246,6 +248,30 @@ def test_a_receipt_for_bfloat16_weights_has_the_tolerance_of_float32(kind, extra
         assert server.served.model(IDS).logits.dtype == torch.bfloat16
     assert (answer.receipt["dtype"], answer.receipt["tolerance"]) == ("bfloat16", 0.002)
     assert len(answer.receipt["ties"][0]) <= 2
+
+
+def test_a_model_with_a_recurrent_state_generates_in_parallel(tmp_path) -> None:
+    model, options = save("lfm2", tmp_path), {"max_new_tokens": 3, "do_sample": False}
+    parallel = torchbft.parallelize(model, 4)
+    assert parallel.generate(IDS, **options).equal(model.generate(IDS, **options))
+    torch.testing.assert_close(parallel(IDS).logits, model(IDS).logits, atol=1e-4, rtol=0)
+
+
+@pytest.mark.parametrize(("bits", "dtype"), [(4, "float32"), (4, "bfloat16"), (8, "bfloat16")])
+def test_a_quantized_model_gives_receipts_only_if_signers_can_agree(bits, dtype, tmp_path) -> None:
+    from transformers import BitsAndBytesConfig
+
+    settings = {f"load_in_{bits}bit": True, "bnb_4bit_compute_dtype": "bfloat16"}
+    config, plain = BitsAndBytesConfig(**settings), save("llama", tmp_path)
+    type(plain).from_pretrained(tmp_path, quantization_config=config).save_pretrained(
+        tmp_path / "q"
+    )
+    tiny_models.tokenizer().save_pretrained(tmp_path / "q")
+    request = {"model": "tiny", "prompt": "A longer prompt", "max_tokens": 12, "logprobs": 1}
+    with serving(start(tmp_path / "q", dtype=dtype), tmp_path) as server:
+        assert bool(server.served.receipt_error) == (bits == 8)
+        with pytest.raises(openai.BadRequestError) if bits == 8 else nullcontext():
+            assert server.client.completions.create(**request, extra_body={"receipt": True}).receipt
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
+from random import Random
 from typing import Any
 
 import pytest
 import torch
+from msgspec.structs import replace
 
 import tiny_models
 from torchbft.inference import decoding
@@ -25,6 +27,9 @@ LOGITS = torch.tensor([0.5, 0.3, 0.15, 0.05]).log()
         ({"temperature": 0.5}, [0.25, 0.09, 0.0225, 0.0025]),
         ({"temperature": 1.0, "top_p": 0.7}, [0.5, 0.3, 0, 0]),
         ({"temperature": 1.0, "top_p": 0.0}, [1, 0, 0, 0]),
+        ({"temperature": 1.0, "top_k": 3}, [0.5, 0.3, 0.15, 0]),
+        ({"temperature": 1.0, "top_k": 2, "top_p": 0.6}, [1, 0, 0, 0]),
+        ({"temperature": 0.5, "min_p": 0.2}, [0.25, 0.09, 0, 0]),
         ({"temperature": 1e-320}, [1, 0, 0, 0]),
     ],
 )
@@ -48,6 +53,34 @@ def test_samples_have_the_requested_distribution(settings: Any, weights: list[fl
 )
 def test_penalties_and_biases_shift_the_logits(settings: Any, token: int) -> None:
     assert Continuation([1], 9, Sampling(**settings), tokens=[0, 0]).choose(LOGITS) == token
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_the_tokens_that_can_be_sampled_are_those_of_transformers(seed: int) -> None:
+    import transformers as t
+
+    draws, logits = Random(seed), torch.randn(12, generator=torch.Generator().manual_seed(seed))
+    how = Sampling(2.0, draws.choice([1, 0.9, 0.6]), top_k=draws.choice([3, 8, 50]))
+    how = replace(how, min_p=draws.choice([0, 0.3]), repetition_penalty=draws.choice([0.5, 3.0]))
+    processors = t.LogitsProcessorList(
+        [
+            t.RepetitionPenaltyLogitsProcessor(how.repetition_penalty),
+            t.TemperatureLogitsWarper(how.temperature),
+            t.TopKLogitsWarper(how.top_k),
+            t.TopPLogitsWarper(how.top_p),
+            t.MinPLogitsWarper(how.min_p),
+        ]
+    )
+    kept = processors(torch.tensor([[0, 1, 2, 3]]), logits[None].clone())[0].isfinite()
+    rows = [Continuation([0, 1], 9, replace(how, seed=n), tokens=[2, 3]) for n in range(300)]
+    chosen = [row.choose(logits) for row in rows]
+    assert {*chosen} <= {*kept.nonzero()[:, 0].tolist()}
+    assert len({*chosen}) >= kept.sum() - 1  # the least likely may not have been drawn
+    for row, token in zip(rows[:40], chosen, strict=False):
+        assert row.candidates(logits, 1e-9) == [token]
+        assert row.choose(
+            logits + torch.tensor([draws.uniform(0, 0.016) for _ in logits])
+        ) in row.candidates(logits, 0.05)
 
 
 def test_a_possible_start_of_a_stop_string_is_held_back() -> None:

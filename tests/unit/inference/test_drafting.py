@@ -236,3 +236,49 @@ def test_a_vote_delivers_its_first_token_alone():
 
     rank.generate(Batch(3, [Continuation([0], 20)]), on_round)
     assert sizes == [1, 16, 3]
+
+
+@pytest.mark.parametrize("fault", ["nan", "raises"])
+def test_a_drafted_token_that_breaks_the_model_changes_no_text(fault):
+    generator, bad = language_model("Llama", tie_word_embeddings=False), 255
+    expected = [alone(generator, row) for row in ROWS]
+    options = {"max_new_tokens": 6, "do_sample": False}
+    plain = generator.model.generate(**PROMPTS, **options)
+
+    def spoil(layer, inputs, output):
+        assert fault == "nan" or bad not in inputs[0]
+        return output.where(inputs[0][..., None] != bad, torch.nan)
+
+    generator.model.get_input_embeddings().register_forward_hook(spoil)
+    assert generate_with(generator, lambda x: torch.full((len(x.rows), 3), bad))[0] == expected
+    assistant = tiny_models.build("Llama")
+    assistant.lm_head.register_forward_hook(
+        lambda *call: call[-1].index_fill(-1, torch.tensor(bad), 1e9)
+    )
+    parallel = torchbft.parallelize(generator.model, 4)
+    assert parallel.generate(**PROMPTS, **options, assistant_model=assistant).equal(plain)
+
+
+def test_a_drafter_gets_no_index_that_it_lacks(caplog):
+    """On a GPU, that would make the device unusable."""
+    model, options = tiny_models.build("Llama"), {"max_new_tokens": 8, "do_sample": False}
+    short = tiny_models.build("GPT2", max_position_embeddings=8)
+    few = language_model("Llama", vocab_size=8, pad_token_id=0)
+    for assistant in short, few.model:
+        found = torchbft.parallelize(model, 4).generate(
+            **PROMPTS, **options, assistant_model=assistant
+        )
+        assert found.equal(model.generate(**PROMPTS, **options))
+    assert BatchDrafter(few, ROWS, 600).propose(ROWS).shape == (len(ROWS), 0)
+    assert "drafter failed" not in caplog.text
+
+
+def test_a_model_whose_8_bit_copy_fails_generates_without_drafts(monkeypatch):
+    model, options = tiny_models.build("Llama"), {"max_new_tokens": 3, "do_sample": False}
+    failing = Mock(side_effect=torch.OutOfMemoryError)
+    monkeypatch.setattr("torchbft.inference.tensor_parallel.parallel.eight_bit_copy", failing)
+    found = torchbft.parallelize(model, 4).generate(**PROMPTS, **options)
+    assert (found.tolist(), failing.call_count) == (
+        model.generate(**PROMPTS, **options).tolist(),
+        1,
+    )

@@ -16,7 +16,7 @@ from torchbft.inference.models import LanguageModel
 pytestmark = pytest.mark.filterwarnings("ignore:deprecated")
 
 USER = {"role": "user", "content": "Hi"}
-CHAT = {"model": "tiny", "messages": [USER], "max_tokens": 3}
+CHAT = {"model": "tiny", "messages": [USER], "max_tokens": 3, "temperature": 0}
 
 
 def test_parameters_without_effect_are_accepted_and_others_are_not(tiny_server):
@@ -31,7 +31,7 @@ def test_parameters_without_effect_are_accepted_and_others_are_not(tiny_server):
     neutral |= {"stream_options": {"include_usage": None, "include_obfuscation": False}}
     neutral |= {"messages": [USER | {"name": "ann", "content": [part]}]}
     assert create(**CHAT | neutral).choices == create(**CHAT).choices
-    for other in {"tool_choice": "required"}, {"response_format": {"type": "json_object"}}:
+    for other in {"tool_choice": "required"}, {"modalities": ["audio"]}:
         with pytest.raises(openai.BadRequestError):
             create(**CHAT | other)
 
@@ -67,7 +67,7 @@ def test_a_reply_has_the_log_probabilities_of_its_completion(tiny_server):
     client, prompt = tiny_server.client, "user: Hi<|end|>assistant:"
     reply = client.chat.completions.create(**CHAT, logprobs=True, top_logprobs=2)
     (same,) = client.completions.create(
-        model="tiny", prompt=prompt, max_tokens=3, logprobs=0
+        model="tiny", prompt=prompt, max_tokens=3, logprobs=0, temperature=0
     ).choices
     entries = reply.choices[0].logprobs.content
     assert [x.top_logprobs[0].logprob for x in entries] == same.logprobs.token_logprobs

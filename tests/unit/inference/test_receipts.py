@@ -45,7 +45,7 @@ CHAT |= {"temperature": 1.5, "seed": 2**60}
 OTHER = {
     **{"run_id": "0" * 64, "dtype": "bfloat16", "tolerance": 9.0, "kind": "text_completion"},
     **{"request": "0" * 64, "sampling": {}, "seed": "7", "nonce": "other", "date": "2020-01-01"},
-    **{"output": "0" * 64, "usage": {}, "tokens": [[1] * 5], "ties": [[0]], "version": 4},
+    **{"output": "0" * 64, "usage": {}, "tokens": [[1] * 5], "ties": [[0]], "version": 3},
 }
 """Another value for each field of a receipt, except those of the model."""
 CHANGES = [{name: value} for name, value in OTHER.items()]
@@ -153,6 +153,23 @@ def test_a_text_that_breaks_the_model_fails_no_other_claim(tiny_server):
         assert [bool(reply.signature) for reply in signer.replies(claims)] == [False, True]
 
 
+def test_rank_0_cannot_choose_the_seed_of_a_request_without_one(tiny_server):
+    def ask(nonce):
+        extra = {"receipt": True, "nonce": nonce}
+        return tiny_server.client.completions.create(model="tiny", **fields, extra_body=extra)
+
+    def reseed(job):
+        job.choices[0].row.sampling = replace(job.choices[0].row.sampling, seed=int(other["seed"]))
+
+    signer, fields = tiny_server.signers[1], {"prompt": "a", "max_tokens": 8}
+    own, again, other = (ask(nonce).receipt for nonce in ("a", "a", "b"))
+    assert own["tokens"] == again["tokens"] != other["tokens"]
+    assert ask(None).receipt["tokens"] == ask(None).receipt["tokens"]
+    body = fields | {"model": "tiny", "nonce": "a"}
+    assert reply_to(signer, claim_of(signer, body, own["tokens"])).signature
+    assert not reply_to(signer, claim_of(signer, body, other["tokens"], reseed)).signature
+
+
 def test_a_signer_decodes_the_tokens_and_checks_the_models_name(tiny_server, answer):
     signer, tokens = tiny_server.signers[1], answer["receipt"]["tokens"]
     claim = claim_of(signer, CHAT, tokens, lambda job: setattr(job.choices[0], "text", "Yes"))
@@ -180,7 +197,7 @@ def test_wrong_numbers_are_not_signed(tiny_server, error):
 @pytest.mark.parametrize(("day", "is_signed"), [(2, True), (1, False), (3, False)])
 def test_rank_0_cannot_choose_the_date_of_a_template(tiny_server, monkeypatch, day, is_signed):
     tokenizer = tiny_server.served.generator.tokenizer
-    monkeypatch.setattr(tokenizer, "chat_template", "{{ strftime_now('%d') }}")
+    monkeypatch.setattr(tokenizer, "chat_template", "{{ strftime_now('%d') }}{{ messages }}")
     signer = dataclasses.replace(tiny_server.signers[1], clock=lambda: 1.5 * 86400)
     fields = CHAT | {"logit_bias": {256: 100}}
     claim = claim_of(signer, fields, [[256]], lambda job: setattr(job, "day", date(1970, 1, day)))
@@ -321,7 +338,7 @@ def test_a_near_tie_is_listed_and_contradicts_nothing(tmp_path):
     model = torch.nn.Embedding.from_pretrained(torch.tensor([[1.0, 0.999, 0.997]] * 3))
     served, fields = (
         Served(model, generator=CharacterModel(model, "abc", 4)),
-        {"prompt": "a", "max_tokens": 1},
+        {"prompt": "a", "max_tokens": 1, "temperature": 0},
     )
     signer = signer_of(served, 1)
     for token, ties, is_signed in (1, [0], True), (1, [], False), (0, [], False), (2, [0], False):

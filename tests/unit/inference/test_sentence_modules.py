@@ -24,7 +24,7 @@ from torchbft.inference.sentence_modules import POOLING_FLAGS, read_modules
 from torchbft.primitives.errors import ConfigError, HaltError
 
 WIDTH, POSITIONS = 8, 700
-TEXTS = ["a", "Some CAPITALS [SEP] here ", "", "long " * 200]
+TEXTS = ["a", "Some CAPITALS [SEP] here ", "", "long " * 150]
 PROMPTS = {"query": "Find this: ", "document": "text "}
 Save = Callable[..., Path]
 slow = pytest.mark.slow  # importing the library takes several seconds
@@ -74,15 +74,17 @@ def save(library: Any, modules: Any, bert: Path, tmp_path: Path) -> Save:
     return write
 
 
-def assert_same_embeddings(library: Any, folder: Path, prompt_name: str | None = None) -> None:
+def assert_same_embeddings(
+    library: Any, folder: Path, prompt_name: str | None = None, texts: list[str] = TEXTS
+) -> None:
     """Compare with the library, and check that a plain normalized mean would have differed."""
     model = library.SentenceTransformer(str(folder), device="cpu", local_files_only=True)
-    expected = model.encode(TEXTS, prompt_name=prompt_name, convert_to_tensor=True)
+    expected = model.encode(texts, prompt_name=prompt_name, convert_to_tensor=True)
     encoder = TextEncoder.load(folder)
     plain = TextEncoder(encoder.model, encoder.tokenizer)
     with torch.no_grad():
-        found = embed_in_parts(encoder.model, encoder.tokens(TEXTS, prompt_name), encoder.head)
-        naive = embed(plain.model, plain.tokens(TEXTS))
+        found = embed_in_parts(encoder.model, encoder.tokens(texts, prompt_name), encoder.head)
+        naive = embed(plain.model, plain.tokens(texts))
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-4)
     assert naive.shape != expected.shape or not torch.allclose(naive, expected, atol=1e-3)
 
@@ -136,7 +138,9 @@ def test_a_directory_of_an_older_library_version_matches(
     flags = {"pooling_mode_mean_tokens": True, "pooling_mode_cls_token": True}
     pooling = {"word_embedding_dimension": WIDTH, "pooling_mode_max_tokens": False, **flags}
     (folder / "1_Pooling" / "config.json").write_text(json.dumps(pooling))
-    assert_same_embeddings(library, folder)
+    assert_same_embeddings(library, folder, texts=["", "Some CAPS [SEP]"])
+    with pytest.raises(ValueError, match="16 tokens"):
+        TextEncoder.load(folder).tokens(TEXTS)
 
 
 def write_modules(folder: Path, *names: str) -> Path:

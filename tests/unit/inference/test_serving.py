@@ -19,13 +19,24 @@ from typing import Any
 import msgspec
 import pytest
 import torch
+from prometheus_client.parser import text_string_to_metric_families
 
+import tiny_models
 from checks import raises
+from torchbft.cli.main import main
 from torchbft.inference import asgi
 from torchbft.inference import http as routes
 from torchbft.inference.checkpoint import find_model
 from torchbft.inference.decoding import Continuation
-from torchbft.inference.http import CHAT, COMPLETIONS, EMBEDDINGS, MODELS, InferenceApp
+from torchbft.inference.http import (
+    CHAT,
+    COMPLETIONS,
+    EMBEDDINGS,
+    HEALTH,
+    METRICS,
+    MODELS,
+    InferenceApp,
+)
 from torchbft.inference.jobs import (
     MAX_PROMPT_TOKENS,
     MAX_TEXTS,
@@ -37,13 +48,13 @@ from torchbft.inference.jobs import (
 )
 from torchbft.inference.models import (
     MAX_PASS_TOKENS,
-    MAX_TEXT_TOKENS,
     CharacterModel,
     Served,
     TextEncoder,
     embed,
     embed_in_parts,
 )
+from torchbft.inference.monitoring import Health
 from torchbft.inference.openai_api import Offering
 from torchbft.inference.serving import Batch, decode_batch
 from torchbft.primitives.errors import ConfigError, HaltError
@@ -101,13 +112,18 @@ class Client:
 
 
 def start_server(
-    stack: ExitStack, *, answers: bool = True, peers: int = 4, **access: Any
+    stack: ExitStack,
+    *,
+    answers: bool = True,
+    peers: int = 4,
+    health: Any = lambda: Health(True, 4),
+    **access: Any,
 ) -> Client:
     model: Any = SimpleNamespace(config=None)
     encoder, jobs, stopped = TextEncoder(model, tokenize), RequestQueue(), threading.Event()
     encoder.width = 2
     served = Served(model, encoder, LETTERS)
-    app = InferenceApp(Offering("org/tiny", served, peers), jobs, **access)
+    app = InferenceApp(Offering("org/tiny", served, peers), jobs, health, **access)
     server = stack.enter_context(closing(asgi.BackgroundServer(app, "127.0.0.1", 0)))
 
     def answer() -> None:
@@ -214,7 +230,9 @@ def test_a_bad_request_gets_status_400(post: Client, body: Any) -> None:
         ({"redundancy": 4}, 400, "invalid_value"),
         ({"suffix": "b"}, 400, "unsupported_parameter"),
         ({"best_of": 2}, 400, "unsupported_parameter"),
-        ({"top_k": 5}, 400, "unsupported_parameter"),
+        ({"typical_p": 0.5}, 400, "unsupported_parameter"),
+        ({"prompt": "z"}, 400, "invalid_input"),
+        ({"prompt": "a" * 9}, 400, "invalid_input"),
         ({"model": "gpt-4"}, 404, "model_not_found"),
     ],
 )
@@ -257,20 +275,45 @@ def test_other_paths_and_long_requests_are_rejected(post: Client) -> None:
 
 def test_the_key_protects_every_route(start: Callable[..., Client]) -> None:
     post = start(api_key="key", is_exposed=True)
-    for path in (EMBEDDINGS, COMPLETIONS, CHAT, MODELS, "/other"):
+    for path in (EMBEDDINGS, COMPLETIONS, CHAT, MODELS, METRICS, "/other"):
         for header in ("", "key", "Bearer ke", "Basic key", "Bearer é"):
             assert post.error(path, {}, Authorization=header) == (401, "invalid_api_key")
     assert post(f"{MODELS}/org/tiny", Authorization="Bearer key")[1]["id"] == "org/tiny"
 
 
-def test_beyond_loopback_without_a_key_only_released_routes_work(
-    start: Callable[..., Client], caplog: pytest.LogCaptureFixture
-) -> None:
-    post = start(is_exposed=True)
-    assert [record.levelname for record in caplog.records] == ["WARNING"]
-    assert post.error(MODELS) == post.error(CHAT, {}) == (403, "api_key_required")
-    assert post(EMBEDDINGS, {"input": "a"})[0] == 200
-    assert post(COMPLETIONS, {"prompt": "a", "max_tokens": 1})[0] == 200
+@pytest.mark.parametrize(("health", "status"), [(Health(True, 3), 200), (Health(False, 2), 503)])
+def test_health_needs_no_key(start: Callable[..., Client], health: Health, status: int) -> None:
+    found, body = start(api_key="key", health=lambda: health)(HEALTH, Host="balancer.example")
+    assert (found, body["ranks_up"]) == (status, health.ranks_up)
+
+
+def test_metrics_count_requests_by_their_outcome(start: Callable[..., Client]) -> None:
+    post = start()
+    post(COMPLETIONS, {"prompt": "a", "max_tokens": 2})
+    post(COMPLETIONS, {"prompt": "a", "max_tokens": 20, "stream": True})
+    post(EMBEDDINGS, {"input": "a", "model": "other"})
+    with closing(post.send(METRICS)) as connection:
+        families = text_string_to_metric_families(connection.getresponse().read().decode())
+    found = {
+        (sample.name.removeprefix("torchbft_serve_"), *sample.labels.values()): sample.value
+        for family in families
+        for sample in family.samples
+    }
+    counted = {key[1:]: value for key, value in found.items() if key[0] == "requests_total"}
+    assert counted == {(COMPLETIONS, "200"): 1, (COMPLETIONS, "503"): 1, (EMBEDDINGS, "404"): 1}
+    assert (found["tokens_total", "generated"], found["outliers_total", "2"]) == (2, 1)
+    assert (found["ranks_up",], found["requests_in_progress",]) == (4, 0)
+
+
+def test_beyond_loopback_the_server_needs_a_key(capsys: pytest.CaptureFixture[str]) -> None:
+    def error_of(*options: str) -> str:
+        assert main(["serve", "/missing", "--host", "0.0.0.0", "--port", "0", *options])
+        return capsys.readouterr().err
+
+    assert "[api-key-required]" in error_of()
+    assert "[unusable-model]" in error_of("--no-api-key")
+    assert "[unusable-model]" in error_of("--api-key", "key")
+    assert "[bad-option]" in error_of("--no-api-key", "--api-key", "key")
 
 
 @pytest.mark.parametrize(
@@ -385,19 +428,16 @@ def test_a_tasks_checkpoint_is_served(tmp_path: Path) -> None:
     torch.testing.assert_close(served.model.state_dict(), model.state_dict())
 
 
-def test_a_text_is_truncated_to_the_context() -> None:
-    asked: list[int] = []
-
-    def tokenizer(texts: list[str], *, max_length: int, **_: object) -> dict[str, torch.Tensor]:
-        asked.append(max_length)
-        ids = torch.ones(len(texts), 1, dtype=torch.int64)
-        return {"input_ids": ids, "attention_mask": ids}
-
-    for positions, limit in [(128, 10**30), (MAX_TEXT_TOKENS, 128), (10**6, 10**30)]:
-        model: Any = SimpleNamespace(config=SimpleNamespace(max_position_embeddings=positions))
-        tokenizer.model_max_length = limit  # type: ignore[attr-defined]
-        assert TextEncoder(model, tokenizer).tokens(["a"]).shape == (2, 1, 1)
-    assert asked == [128, 128, MAX_TEXT_TOKENS]
+@pytest.mark.parametrize(
+    ("positions", "limit", "most"), [(128, 10**30, 128), (512, 128, 128), (10**6, 10**30, 4096)]
+)
+def test_a_text_beyond_the_context_is_rejected(positions: int, limit: int, most: int) -> None:
+    model: Any = SimpleNamespace(config=SimpleNamespace(max_position_embeddings=positions))
+    encoder = TextEncoder(model, tiny_models.tokenizer())
+    encoder.tokenizer.model_max_length = limit
+    assert encoder.tokens(["a" * most]).shape == (2, 1, most)
+    with pytest.raises(ValueError, match="text 1"):
+        encoder.tokens(["a", "a" * (most + 1)])
 
 
 def test_a_missing_library_or_model_is_rejected(

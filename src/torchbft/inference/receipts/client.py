@@ -21,6 +21,7 @@ from torchbft.inference.receipts.format import (
     request_digest,
     short_name,
 )
+from torchbft.inference.receipts.streams import join_stream
 from torchbft.primitives.errors import INPUT_ERRORS, ReceiptError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.keys import verify
@@ -29,8 +30,6 @@ from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.wording import plural
 
 _CLIENT_OPTIONS = ("extra_body", "extra_headers", "extra_query", "timeout")
-_CHAT = "chat.completion"
-_CHUNK_KINDS = {"chat.completion.chunk": _CHAT, "text_completion": "text_completion"}
 _DISTRUST = "do not rely on this answer"
 
 
@@ -92,9 +91,7 @@ def verify_answer(run: RunSpec, request: Any, response: Any, model: str = "") ->
     try:
         given, answer = _parse(request), _parse(response)
         body = given | dict.fromkeys(_CLIENT_OPTIONS) | (given.get("extra_body") or {})
-        return _check(
-            run, body, _join_chunks(answer) if isinstance(answer, list) else answer, model
-        )
+        return _check(run, body, join_stream(answer) if isinstance(answer, list) else answer, model)
     except (msgspec.DecodeError, struct.error, *INPUT_ERRORS) as error:
         reason = f"{error} is missing or unknown" if isinstance(error, KeyError) else str(error)
         what = f"the request, the response or its receipt is malformed: {reason:.200}"
@@ -163,37 +160,3 @@ def _to_json(value: Any, depth: int) -> Any:
     if type(value).__name__ in ("NotGiven", "Omit", "Timeout"):
         return None
     raise TypeError(f"a {type(value).__name__} is not JSON")
-
-
-def _join_chunks(chunks: list[Json]) -> Json:
-    """Return the whole response. Reject a stream that clients could read in different ways."""
-    whole: Json = {}
-    choices: dict[int, Json] = {}
-    for chunk in chunks:
-        head = {name: chunk.get(name) for name in ("model", "usage", "receipt")}
-        _extend(whole, head | {"object": _CHUNK_KINDS[chunk["object"]]})
-        for piece in chunk["choices"]:
-            if type(index := piece["index"]) is not int:
-                raise TypeError("a choice's index must be an integer")
-            begins_later_reply = index and index not in choices and whole["object"] == _CHAT
-            if begins_later_reply and (index != len(choices) or piece.get("logprobs")):
-                raise ValueError("replies must begin in order, and without logprobs")
-            choice = choices.setdefault(index, {})
-            if len(chunk["choices"]) > 1 or "message" in piece or "finish_reason" in choice:
-                raise ValueError("a chunk must continue one unfinished choice")
-            _extend(choice, piece | {"message": piece.get("delta"), "delta": None})
-    return whole | {"choices": [choices[index] for index in sorted(choices)]}
-
-
-def _extend(whole: Json, piece: Json) -> None:
-    for key, value in piece.items():
-        if value is None:
-            continue
-        if key == "message":
-            _extend(whole.setdefault(key, {}), value)
-        elif key in ("text", "content"):
-            whole[key] = whole.get(key, "") + value
-        elif key in whole and (whole[key] != value or key in ("logprobs", "role")):
-            raise ValueError(f"the chunks have more than one {key!r}")
-        else:
-            whole[key] = value

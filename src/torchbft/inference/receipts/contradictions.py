@@ -40,19 +40,18 @@ def find_contradiction(first: VerifiedAnswer, second: VerifiedAnswer) -> str | N
 
 def _question(answer: VerifiedAnswer) -> object:
     receipt, request = answer.receipt, answer.request
-    is_greedy = request.get("temperature") == 0 or not (
-        request.get("temperature")
-        or request.get("top_p") not in (None, 1)
-        or request.get("n") not in (None, 1)
-    )
-    seed = receipt.seed if request.get("seed") is None else str(request["seed"])
+    is_greedy = not receipt.sampling.get("temperature")
     setup = receipt.run_id, receipt.model, receipt.dtype, receipt.tolerance, receipt.date
-    return setup, request_digest(request | dict.fromkeys(_LABELS)), is_greedy or seed
+    asked = request_digest(request | dict.fromkeys(_LABELS)), receipt.kind
+    # A derived seed numbers the texts of several prompts in another way than a given one.
+    seed = (receipt.seed,) if request.get("seed") is None else str(request["seed"])
+    return receipt.version, setup, asked, is_greedy or seed
 
 
 def _is_close(x: Any, y: Any, limit: float, key: str = "") -> bool:
     if isinstance(x, dict) and isinstance(y, dict):
-        keys = {*x, *y} - {"top_logprobs"}  # rounding may change which tokens it lists
+        # Rounding may change which tokens are listed, and ids follow from the nonce.
+        keys = {*x, *y} - {"top_logprobs", "id", "call_id"}
         return all(_is_close(x.get(key), y.get(key), limit, key) for key in keys)
     if isinstance(x, list) and isinstance(y, list) and len(x) == len(y):
         if key == "embedding" and all(isinstance(item, int | float) for item in x + y):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -16,13 +16,16 @@ SIGN_DOMAIN = "receipt/signature"
 DELIVERY_FIELDS = ("receipt", "stream", "stream_options", "encoding_format")
 """Parameters that only say how an answer is sent. Client libraries add some by themselves."""
 IGNORED = (
-    *("metadata", "parallel_tool_calls", "prediction", "safety_identifier", "service_tier"),
+    *("metadata", "prediction", "safety_identifier", "service_tier"),
     *("prompt_cache_key", "prompt_cache_options", "prompt_cache_retention", "store", "user"),
 )
 """Labels and hints that by definition change no answer."""
+WITH_SCHEMAS = ("tools", "response_format", "text")
+"""Parameters in which a member named ``parameters`` or ``schema`` is a JSON schema."""
+VERSION = 4
 
 Json = dict[str, Any]
-Kind = Literal["chat.completion", "text_completion", "list"]
+Kind = Literal["chat.completion", "text_completion", "list", "response"]
 
 
 class ModelIdentity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -64,10 +67,10 @@ class Receipt(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
         kind: The ``object`` of the whole response.
         request: The digest of the request.
         sampling: The sampling settings, with their defaults.
-        seed: The seed in decimal. Rank 0 chose it, unless the request has one.
+        seed: The seed in decimal: the request's, or else one that follows from its digest.
         nonce: The request's nonce, or else one that rank 0 chose.
         date: What the chat template took for today, if it uses that.
-        output: The digest of the response's choices or embeddings.
+        output: The digest of the response's choices, output or embeddings.
         usage: The counts of tokens.
         tokens: The generated tokens of each choice.
         ties: For each choice, the positions at which rounding could give another token. Without
@@ -75,7 +78,7 @@ class Receipt(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
         signatures: By member name.
     """
 
-    version: Annotated[int, msgspec.Meta(ge=3, le=3)]
+    version: Annotated[int, msgspec.Meta(ge=3, le=VERSION)]
     run_id: Hex32
     model: ModelIdentity
     dtype: str
@@ -127,13 +130,51 @@ def digest_of(purpose: str, value: Any) -> str:
 
 def request_digest(body: Json) -> str:
     """Return ``Receipt.request`` for the body of a request."""
-    return digest_of("request", body | dict.fromkeys(DELIVERY_FIELDS))
+    return digest_of(
+        "request", _with_exact_values(body, _in_order) | dict.fromkeys(DELIVERY_FIELDS)
+    )
+
+
+def with_plain_numbers(body: Json) -> Json:
+    """Spell 1.0 as 1 where a model reads a request's JSON, since both have the same digest."""
+    return _with_exact_values(body, _with_integers)
+
+
+def _with_exact_values(body: Json, convert: Callable[[Any], Any]) -> Json:
+    """Convert the values that a template prints, or of which a grammar is made."""
+
+    def search(value: Any) -> Any:
+        if not isinstance(value, dict):
+            return [*map(search, value)] if isinstance(value, list) else value
+        return {
+            k: (convert if k in ("parameters", "schema") else search)(x) for k, x in value.items()
+        }
+
+    found = {name: search(body.get(name)) for name in WITH_SCHEMAS if name in body}
+    return body | found | {"chat_template_kwargs": convert(body.get("chat_template_kwargs"))}
+
+
+def _in_order(value: Any) -> Any:
+    """Make the order of keys and null members count, or rank 0 could choose among the answers."""
+    if isinstance(value, dict):
+        return {"members": [[key, _in_order(item)] for key, item in value.items()]}
+    return [*map(_in_order, value)] if isinstance(value, list) else value
+
+
+def _with_integers(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _with_integers(item) for key, item in value.items()}
+    if isinstance(value, float) and value.is_integer() and abs(value) <= 2**53:
+        return int(value)
+    return [*map(_with_integers, value)] if isinstance(value, list) else value
 
 
 def output_of(response: Json) -> list[Json]:
-    """Return the choices or embeddings of a whole response, in the form that is hashed."""
+    """Return the choices, output or embeddings of a whole response, in the form that is hashed."""
+    if response["object"] == "response":
+        return [without_empty({name: response.get(name) for name in ("status", "output")})]
     if response["object"] != "list":
-        return [_without_empty(choice) for choice in response["choices"]]
+        return [without_empty(choice) for choice in response["choices"]]
     return [row | {"embedding": _floats(row["embedding"])} for row in response["data"]]
 
 
@@ -143,10 +184,11 @@ def _floats(vector: Any) -> Any:
     return [x for (x,) in struct.iter_unpack("<f", base64.b64decode(vector, validate=True))]
 
 
-def _without_empty(value: Any) -> Any:
+def without_empty(value: Any) -> Any:
+    """Remove the members that clients may add or omit."""
     if isinstance(value, list):
-        return [*map(_without_empty, value)]
+        return [*map(without_empty, value)]
     if not isinstance(value, dict):
         return value
-    members = ((key, _without_empty(item)) for key, item in value.items())
+    members = ((key, without_empty(item)) for key, item in value.items())
     return {key: member for key, member in members if member not in (None, "", [], {})}

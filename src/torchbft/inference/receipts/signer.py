@@ -23,12 +23,14 @@ import msgspec
 import torch
 
 from torchbft.inference import openai_api as api
+from torchbft.inference.chat_api import ChatRequest
 from torchbft.inference.checkpoint import ModelFiles
 from torchbft.inference.jobs import Choice, Job
 from torchbft.inference.receipts import format as receipts
 from torchbft.inference.receipts.collection import MAX_REASON, SignatureReply
 from torchbft.inference.receipts.format import SIGN_DOMAIN, ModelIdentity, Receipt
 from torchbft.inference.rendezvous import RankIdentity
+from torchbft.inference.responses_api import ResponsesRequest
 from torchbft.inference.token_scores import Reading, TokenScore, WholeModel, read_texts
 from torchbft.inference.user_code import call_user_code
 from torchbft.primitives import wire
@@ -47,6 +49,13 @@ EMBEDDING_SHARE = 1 / 16
 """The tolerance for the relative error of an embedding, as a share of that for logits."""
 DATE_SECONDS = (-6 * 3600, 600)
 """How far from its own clock a signer accepts the date of a chat template."""
+KINDS: dict[str, type[api.ApiRequest]] = {
+    "chat.completion": ChatRequest,
+    "text_completion": api.CompletionRequest,
+    "response": ResponsesRequest,
+    "list": api.EmbeddingsRequest,
+}
+"""The requests by the ``object`` of their response."""
 
 _log = logging.getLogger(__name__)
 
@@ -128,24 +137,25 @@ class ReceiptSigner:
         """The error that float32 rounding may cause in a difference of logits, as for rollouts."""
         return Rl().tolerance
 
-    def describe(self, job: Job, request: api.ApiRequest, body: bytes) -> Receipt:
+    def describe(self, job: Job, request: api.ApiRequest) -> Receipt:
         """Return the unsigned receipt of a finished job."""
         response, served = request.response(job, self.offering), self.offering.served
         settings: object = job.choices[0].row.sampling if job.choices else {}
         sampling = msgspec.to_builtins(settings, str_keys=True)
         seed, tokenizer = sampling.pop("seed", ""), getattr(served.generator, "tokenizer", None)
         return Receipt(
-            version=3,
+            version=receipts.VERSION,
             run_id=self.run_id.hex(),
             model=self.identity,
             dtype=served.dtype,
             tolerance=self.tolerance * (1 if job.choices else EMBEDDING_SHARE),
             kind=response["object"],
-            request=receipts.request_digest(decode_json(body)),
+            request=job.digest,
             sampling=sampling,
             seed=str(seed),
-            nonce=request.nonce or job.nonce,
-            date=str(job.day) * (isinstance(request, api.ChatRequest) and uses_date(tokenizer)),
+            nonce=job.nonce,
+            date=str(job.day)
+            * (isinstance(request, ChatRequest | ResponsesRequest) and uses_date(tokenizer)),
             output=receipts.digest_of("output", receipts.output_of(response)),
             usage=response["usage"],
             tokens=[choice.row.tokens for choice in job.choices],
@@ -184,11 +194,11 @@ class ReceiptSigner:
         stated = decode_json(claim.receipt, Receipt)
         check.digest = stated.digest
         _require_equal(stated.model, self.identity, "model's ")
-        request, served = api.parse(claim.body, api.KINDS[stated.kind]), self.offering.served
+        request, served = api.parse(claim.body, KINDS[stated.kind]), self.offering.served
         _require(request.receipt, "the request asks for no receipt")
         days = [datetime.fromtimestamp(self.clock() + x, UTC).date() for x in DATE_SECONDS]
         day = days[stated.date == str(days[1])]
-        job = request.job(self.offering, seed=int(stated.seed or 0), nonce=stated.nonce, day=day)
+        job = request.job(self.offering, claim.body, nonce=stated.nonce, day=day)
         claimed = zip(job.choices, stated.tokens, stated.ties, claim.scores, strict=True)
         for choice, tokens, ties, scores in claimed:
             choice.ties, choice.scores = ties, scores
@@ -196,14 +206,14 @@ class ReceiptSigner:
         if job.tokens is not None and served.encoder is not None:
             values = tensor_from_bytes(memoryview(bytearray(claim.embeddings)), torch.float32)
             job.embeddings = values.view(job.tokens.shape[1], served.encoder.width)
-        _require_equal(stated, self.describe(job, request, claim.body))
+        _require_equal(stated, self.describe(job, request))
         model = held.enter_context(self.model.using(holds=request.redundancy != 0))
         if isinstance(request, api.EmbeddingsRequest):
             self.check_embeddings(job, model, request.dimensions)
         check.unread = [*job.choices]
 
     def _check_text(self, choice: Choice, reading: Reading) -> None:
-        tolerance = self.tolerance
+        generator, tolerance = self.offering.served.generator, self.tolerance
         row, scores, ties = choice.row, iter(choice.scores), {*choice.ties}
         _require(choice.ties == sorted(ties & {*range(len(row.tokens))}), "the ties are malformed")
         for place, token, logits_V in reading:
@@ -213,12 +223,13 @@ class ReceiptSigner:
             if place < 0:
                 continue
             before = msgspec.structs.replace(row, tokens=row.tokens[:place])
-            if before.candidates(logits_V, MAY_LIST * tolerance) == [token]:
+            candidates = partial(before.candidates, before.constrain(logits_V, generator))
+            if candidates(MAY_LIST * tolerance) == [token]:
                 _require(place not in ties, f"token {place} is not a tie")
                 continue
-            is_possible = token in before.candidates(logits_V, tolerance)
+            is_possible = token in candidates(tolerance)
             _require(is_possible, f"token {place} is not the model's")
-            is_certain = before.candidates(logits_V, MUST_LIST * tolerance) == [token]
+            is_certain = candidates(MUST_LIST * tolerance) == [token]
             _require(is_certain or place in ties, f"token {place} is an unlisted tie")
 
     def check_embeddings(self, job: Job, model: Any, width: int | None) -> None:

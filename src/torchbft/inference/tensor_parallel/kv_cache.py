@@ -52,6 +52,11 @@ def new_cache(module: nn.Module) -> Any:
     return DynamicCache(config=module.config)
 
 
+def can_share_cache(module: nn.Module) -> bool:
+    """Return whether ranks can share a model's default cache. A recurrent state they cannot."""
+    return bool(cache_argument(module)) and _is_dynamic(new_cache(module))
+
+
 def split_cache(
     module: nn.Module, argument: str, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[Any, dict[str, Any]]:
@@ -66,17 +71,24 @@ def split_cache(
     is_positional = any(hasattr(value, "get_seq_length") for value in args)
     if is_positional or (cache is not None and not (argument and _is_dynamic(cache))):
         raise PreconditionError(
-            "a key-value cache must be a decoder's DynamicCache, passed by keyword,"
-            f" got {'a positional one' if is_positional else type(cache).__name__}",
-            hint="use the default cache, or pass the whole sequence each time with use_cache=False",
+            "a cache must be a decoder's DynamicCache of only keys and values, passed by keyword,"
+            f" got {'a positional one' if is_positional else _describe(cache)}",
+            hint="omit the cache, or pass the whole sequence each time with use_cache=False",
             code="kv-cache-unsupported",
         )
     if not argument:
         return None, dict(kwargs)
     wanted = kwargs.get("use_cache")
     if cache is None and (getattr(module.config, "use_cache", False) if wanted is None else wanted):
+        if not can_share_cache(module):
+            return None, {**kwargs, "use_cache": False}
         cache = new_cache(module)
     return cache, {name: value for name, value in kwargs.items() if name not in NAMES}
+
+
+def _describe(cache: Any) -> str:
+    kinds = sorted({type(layer).__name__ for layer in getattr(cache, "layers", ())})
+    return " of ".join(filter(None, [f"a {type(cache).__name__}", " and ".join(kinds)]))
 
 
 def _is_dynamic(cache: Any) -> bool:

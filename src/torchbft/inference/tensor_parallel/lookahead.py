@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from torchbft.features.rollouts.trainer.model_settings import declared_context
+from torchbft.inference.decoding import read_draft
 from torchbft.inference.drafting import Window, try_draft, valid_draft
 from torchbft.inference.tensor_parallel import kv_cache
 
@@ -56,7 +57,7 @@ class TextDrafter:
     def __call__(self, ids_BT: Tensor, mask_BT: Tensor, size: int) -> Tensor:
         """See ``Propose``."""
         drafted_BW = torch.full((len(ids_BT), size), -1)
-        if self._model is not None:
+        if self._model is not None and (size := self._fitting_size(ids_BT, size)) > 0:
             with torch.random.fork_rng(devices=[]):
                 new = try_draft(lambda: self._continue(ids_BT, mask_BT, size))
             if new is None:
@@ -64,6 +65,12 @@ class TextDrafter:
             else:
                 drafted_BW[:, : new.shape[1]] = new
         return drafted_BW
+
+    def _fitting_size(self, ids_BT: Tensor, size: int) -> int:
+        """An index beyond its embeddings or positions would make a GPU unusable."""
+        if ids_BT.max() >= self._model.config.get_text_config().vocab_size:
+            return 0
+        return int(min(size, (declared_context(self._model) or torch.inf) - ids_BT.shape[1]))
 
     def _continue(self, ids_BT: Tensor, mask_BT: Tensor, size: int) -> Tensor:
         model, (texts, length) = self._model, ids_BT.shape
@@ -122,7 +129,7 @@ class Lookahead:
         else:
             if self._drafted_BW.numel():
                 self._window.update(self._used, expected.shape[1])
-            self._read_ahead(inputs)
+            self._read_ahead(inputs, cache)
             self._ahead, self._used = kv_cache.fork(cache), 0
         texts, length = self._ids_BT.shape
         cache.layers = kv_cache.aligned(self._ahead, [length] * texts, length).layers
@@ -150,15 +157,30 @@ class Lookahead:
         self._end = min(self._end, end or torch.inf)
         return True
 
-    def _read_ahead(self, inputs: dict[str, Any]) -> None:
+    def _read_ahead(self, inputs: dict[str, Any], cache: Any) -> None:
         texts, length = self._ids_BT.shape
         size = int(min(self._window.size(texts), self._end - length - 1))
         mask_BT, drafted_BW = inputs.get("attention_mask"), self._ids_BT[:, :0]
         if size > 0:
             mask = torch.ones_like(self._ids_BT) if mask_BT is None else mask_BT.cpu()
             drafted_BW = self._propose(self._ids_BT, mask, size)
-        self._drafted_BW = drafted_BW = valid_draft(drafted_BW, self._vocabulary)
-        size, device = drafted_BW.shape[1], inputs["input_ids"].device
+        before = kv_cache.fork(cache)
+
+        def read(drafted_BW: Tensor) -> Tensor:
+            cache.layers, self._drafted_BW = kv_cache.fork(before).layers, drafted_BW
+            self._output = self._checked(**self._extended(inputs, drafted_BW))
+            logits_BSV: Tensor = self._output.logits
+            return logits_BSV
+
+        read_draft(read, valid_draft(drafted_BW, self._vocabulary))
+
+    @staticmethod
+    def _extended(inputs: dict[str, Any], drafted_BW: Tensor) -> dict[str, Any]:
+        size, device, mask_BT = (
+            drafted_BW.shape[1],
+            inputs["input_ids"].device,
+            inputs.get("attention_mask"),
+        )
         longer = {"input_ids": torch.cat([inputs["input_ids"], drafted_BW.to(device)], 1)}
         if mask_BT is not None:
             longer["attention_mask"] = nn.functional.pad(mask_BT, (0, size), value=1)
@@ -166,4 +188,4 @@ class Lookahead:
             later = inputs[name][..., -1:] + 1 + torch.arange(size, device=device)
             longer[name] = torch.cat([inputs[name], later], -1)
         kept = {"logits_to_keep": size + 1} if "logits_to_keep" in inputs else {}
-        self._output = self._checked(**inputs | longer | kept)
+        return inputs | longer | kept

@@ -519,6 +519,8 @@ class TensorParallelRank:
         """The pass or replay that the layers report to. It exists only during a call."""
         self._use_barrier, self._pauses = True, Pauses()
         self._disputes: frozenset[frozenset[int]] = frozenset()
+        self._silent: set[int] = set()
+        """The ranks that have withheld a draft, which would cost a timeout in every window."""
         self.excluded: dict[int, str] = {}
         self._intercept_layers()
 
@@ -586,13 +588,16 @@ class TensorParallelRank:
     @property
     def drafting_rank(self) -> int:
         """The rank that drafts tokens for ``generate``."""
-        return min({*range(self._peers.size)} - self.excluded.keys(), default=0)
+        return min({*range(self._peers.size)} - self.excluded.keys() - self._silent, default=0)
 
     def share_draft(self, draft: Callable[[], Tensor], nothing: Tensor) -> Tensor:
         """Return the drafting rank's result, or ``nothing``, which has that shape and dtype."""
         is_drafting = self._peers.rank == self.drafting_rank
         rows, _ = self._peers.gather({"draft": draft() if is_drafting else nothing})
-        return rows[self.drafting_rank]["draft"] if self.drafting_rank in rows else nothing
+        if self.drafting_rank in rows:
+            return rows[self.drafting_rank]["draft"]
+        self._silent.add(self.drafting_rank)
+        return nothing
 
     def _forward(self, args: Any, kwargs: Any, cache: Any) -> Any:
         """Run the model for the running pass or replay, without modifying ``cache``."""

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
 from torchbft.distributed.process_group import get_process_group
-from torchbft.inference.drafting import TIMEOUT_SHARE
+from torchbft.inference.drafting import TIMEOUT_SHARE, try_draft
 from torchbft.inference.eight_bits import eight_bit_copy
 from torchbft.inference.tensor_parallel import kv_cache
 from torchbft.inference.tensor_parallel.lookahead import Lookahead, TextDrafter, settings_of
@@ -44,7 +44,9 @@ class Parallel(nn.Module):
         super().__init__()
         self._members, self._threads = members, meeting
         self._drafting_seconds = patience and TIMEOUT_SHARE * patience
-        self._eight_bit_model = cache(partial(eight_bit_copy, members[0].unsharded))
+        self._eight_bit_model = cache(
+            partial(try_draft, partial(eight_bit_copy, members[0].unsharded))
+        )
         self._output_rank = meeting.first_honest_rank if meeting else 0
 
     @property
@@ -88,6 +90,8 @@ class Parallel(nn.Module):
                 hint="load it with AutoModelForCausalLM",
                 code="cannot-generate",
             )
+        if not kv_cache.can_share_cache(model):
+            kwargs.setdefault("use_cache", False)
         original = self._members[0].unsharded.forward  # generate reads its signature
         assistant = None if "assistant_tokenizer" in kwargs else kwargs.pop("assistant_model", None)
         forward = self._drafting_forward(settings_of(model, kwargs), assistant)

@@ -74,6 +74,10 @@ DEFAULT_PLAN: Plan = {
 _STYLES: Mapping[str, Column | Row] = {"colwise": Column(), "rowwise": Row()}
 """The styles of a ``transformers`` plan that are used. Layers of other styles are not sharded."""
 
+_OTHER_WAYS = (
+    'name the layers, as in plan={"*.up": Column(), "*.down": Row()}, or use torchbft.vote'
+)
+
 
 class StoredLinear(nn.Module):
     """A linear layer whose weight stays on disk, and is read whenever it is needed.
@@ -331,13 +335,17 @@ def shard_layers(
         outputs, inputs = layer.weight.shape[:: -1 if is_transposed(layer) else 1]
         load = partial(_load_weight, layer, exact)
         layers[name] = ShardedLayer(kind, load, outputs, inputs, heads, device_of(layer))
-        layers[name].columns((0,))  # raises now if the heads do not divide the layer
+        try:
+            layers[name].columns((0,))
+        except PreconditionError as error:
+            what = f"{name!r} of {type(module).__name__} cannot be split by heads: {error.what}"
+            raise PreconditionError(what, hint=_OTHER_WAYS, code=error.code) from None
         if exact:
             load()  # and if it is too wide
     if {type(layer.kind) for layer in layers.values()} != {Column, Row}:
         raise PreconditionError(
-            f"the plan does not match both a column and a row layer in {type(module).__name__}",
-            hint='name them: plan={"*.up": Column(), "*.down": Row()}',
+            f"found no pair of a column and a row layer to split in {type(module).__name__}",
+            hint=_OTHER_WAYS,
             code="bad-sharding-plan",
         )
     return layers

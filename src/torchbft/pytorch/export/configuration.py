@@ -63,6 +63,12 @@ _OMITTED_DEFAULTS = {
 """transformers may leave a setting out of a file if it has this value."""
 _SYNONYMS = {"mamba": "linear_attention", "attention": "full_attention", "axial": "default"}
 """Types of layers and of position encodings that transformers has renamed."""
+TOKENIZER_HEADER = "torchbft_tokenizer"
+"""The key under which the header of exported weights has the tokenizer's signed settings."""
+_TOKENIZER_SETTINGS = (
+    *("vocabulary size", "vocabulary", "bos_token", "eos_token", "chat_template"),
+    "encoding of a sample text",
+)
 _LATEST = formats.of(LATEST_VERSION)
 _PROBE = "The naïve Tokenizer's 12345 tests:\n\tmixed  CASE, 文字."
 
@@ -246,6 +252,13 @@ def tokenizer_settings(given: Any) -> dict[str, str]:
     except Exception:  # noqa: BLE001  (it has no token for unknown words, or needs more than text)
         settings["encoding of a sample text"] = None
     return {f"tokenizer: {name}": _text(value) for name, value in settings.items()}
+
+
+def tokenizer_header(signed: Entries) -> dict[str, str]:
+    """Return what an export's header records of a signed configuration."""
+    values, names = dict(signed), (f"tokenizer: {name}" for name in _TOKENIZER_SETTINGS)
+    found = {name: values[x] for name in names if (x := configuration.hash_name(name)) in values}
+    return {TOKENIZER_HEADER: json.dumps(found)} if found else {}
 
 
 def canonical_json(value: object, *, is_ascii: bool = False) -> str:

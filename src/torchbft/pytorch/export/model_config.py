@@ -28,13 +28,14 @@ from torchbft.primitives.nesting import decode_json, decode_python_json
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.telemetry import RunEnded, read_trace
 from torchbft.primitives.wire import encode
+from torchbft.pytorch.export.companions import with_companions
 from torchbft.pytorch.export.saved_form import ModelConfig, SavedForm
 from torchbft.tensors.files import tensor_file
 from torchbft.tensors.state import values_digest
 
 MODEL_CONFIG = "model_config.json"
 MODEL_CONSTANTS = "model_constants.safetensors"
-MAX_CONFIG_BYTES = 1 << 26
+MAX_CONFIG_BYTES = 1 << 27
 PLAIN = ModelConfig("state_dict", {})
 """A model whose keys are the names of its tensors."""
 BASE_SETTING = "base_model_name_or_path"
@@ -45,7 +46,9 @@ _LATEST = formats.of(LATEST_VERSION)
 _log = logging.getLogger(__name__)
 
 
-def save_model_config(model: nn.Module, folder: Path, flags: Format = _LATEST) -> None:
+def save_model_config(
+    model: nn.Module, folder: Path, flags: Format = _LATEST, tokenizer: object = None
+) -> None:
     """Store the config of a transformers or peft model in a member's directory.
 
     Most other models need none. A config that cannot be stored is logged, not raised: training
@@ -56,6 +59,7 @@ def save_model_config(model: nn.Module, folder: Path, flags: Format = _LATEST) -
         model: The model that joins the run.
         folder: The member's directory.
         flags: The run's format.
+        tokenizer: The model's tokenizer or processor, if it is known.
     """
     path = folder / MODEL_CONFIG
     try:
@@ -65,9 +69,12 @@ def save_model_config(model: nn.Module, folder: Path, flags: Format = _LATEST) -
         if entries := {name: tensor_file.TensorEntry.of(x) for name, x in form.constants.items()}:
             with (folder / MODEL_CONSTANTS).open("wb") as file:
                 file.writelines(tensor_file.encode(entries, {}))
-        if form.config != PLAIN:
-            path.write_bytes(msgspec.json.encode(form.config, order="sorted"))
-            digests = export_form(form.config, load_constants(folder) if entries else {}, flags)
+        if (config := form.config) != PLAIN:
+            config = (
+                _try_companions(config, model, tokenizer) if flags.exports_tokenizers else config
+            )
+            path.write_bytes(msgspec.json.encode(config, order="sorted"))
+            digests = export_form(config, load_constants(folder) if entries else {}, flags)
             (folder / FORM_FILE).write_bytes(encode(digests))
     except Exception as error:  # noqa: BLE001 - the model's own hooks have run
         _log.warning(
@@ -77,13 +84,22 @@ def save_model_config(model: nn.Module, folder: Path, flags: Format = _LATEST) -
         )
 
 
-def update_model_config(model: nn.Module, folder: Path, run: RunSpec) -> None:
+def _try_companions(config: ModelConfig, model: nn.Module, tokenizer: object) -> ModelConfig:
+    try:
+        whole = with_companions(config, model, tokenizer)
+        return decode_json(msgspec.json.encode(whole)[:MAX_CONFIG_BYTES], ModelConfig)
+    except Exception as error:  # noqa: BLE001 - the tokenizer's own code has run
+        _log.warning("an export will lack the tokenizer, which cannot be stored: %s", error)
+        return config
+
+
+def update_model_config(model: nn.Module, folder: Path, run: RunSpec, tokenizer: object) -> None:
     """Store a model's config, but keep that of a finished run, which can sign no other."""
     if run.format.signs_export_forms and (folder / MODEL_CONFIG).exists():
         records = read_trace(folder / "trace.jsonl")
         if any(isinstance(x, RunEnded) and x.status == "finished" for x in records):
             return
-    save_model_config(model, folder, run.format)
+    save_model_config(model, folder, run.format, tokenizer)
 
 
 def load_model_config(folder: Path) -> ModelConfig | None:
@@ -148,7 +164,10 @@ def base_models(config: ModelConfig) -> list[object]:
 def export_form(config: ModelConfig, constants: Mapping[str, Tensor], flags: Format) -> ExportForm:
     """Return the digests of a config and its constants. Raises DecodeError."""
     parts = {str(directory): part for directory, part in all_parts(config)}
-    keys = {directory: replace(part, files={}, parts={}) for directory, part in parts.items()}
+    keys = {
+        directory: replace(part, files={}, parts={}, companions={})
+        for directory, part in parts.items()
+    }
     values = {
         name: (str(x.dtype), [*x.shape], values_digest(x, x.dtype)) for name, x in constants.items()
     }
@@ -159,6 +178,9 @@ def export_form(config: ModelConfig, constants: Mapping[str, Tensor], flags: For
         tables.get("adapter_config.json", {}).pop(BASE_SETTING, None)
         for table, key in product(tables.values(), unsigned):
             table.pop(key, None)
+    for directory, part in parts.items():
+        for name, content in sorted(part.companions.items()):
+            files[directory][f"+{name}"] = {"sha256": sha256("export/companion", content).hex()}
     return ExportForm(
         sha256("export/tensors", msgspec.json.encode((keys, values), order="sorted")),
         sha256("export/files", json.dumps(files).encode()),

@@ -19,6 +19,14 @@ from torchbft.tensors.quantized import is_packed
 _PEFT_PREFIX = "base_model.model."
 
 ConfigName = Literal["config.json", "generation_config.json", "adapter_config.json"]
+COMPANION_NAMES = (
+    r"\A((tokenizer|tokenizer_config|special_tokens_map|added_tokens|vocab|generation_config|modules"
+    r"|(video_)?(pre)?processor_config|config_sentence_transformers|sentence_bert_config"
+    r"|\d{1,3}_\w{1,99}/config)\.json|(vocab|merges)\.txt|\w{1,99}(\.bpe)?\.(model|spm)"
+    r"|(chat_template|additional_chat_templates/\w{1,99})\.jinja)\Z"
+)
+"""Another member may have chosen them, so none can be code, weights or outside the directory."""
+CompanionName = Annotated[str, msgspec.Meta(pattern=COMPANION_NAMES)]
 Subdirectory = Annotated[str, msgspec.Meta(pattern=r"\A\w[\w-]{0,199}\Z")]
 
 
@@ -36,6 +44,7 @@ class ModelConfig(msgspec.Struct, frozen=True, omit_defaults=True):
         metadata: What the library needs in the header of the weights file.
         prompt_encoder: For peft, what precedes the names of a network whose output is saved.
         parts: Further adapters, or the models inside a wrapper, by subdirectory.
+        companions: The files of its tokenizer, an adapter's generation settings, or its pooling.
     """
 
     library: Literal["transformers", "peft", "state_dict"]
@@ -48,6 +57,7 @@ class ModelConfig(msgspec.Struct, frozen=True, omit_defaults=True):
     metadata: dict[str, str] = {}
     prompt_encoder: str = ""
     parts: dict[Subdirectory, ModelConfig] = {}
+    companions: dict[CompanionName, bytes] = {}
 
 
 class SavedForm:

@@ -134,6 +134,7 @@ def _unchecked(
         yield from (f"tensor {key}" for key in keys)
     if not agreed.files:
         yield "which settings the config files have, and their order"
+        yield from (f"the file {name}" for _, part in all_parts(config) for name in part.companions)
         yield from (f"a missing setting that was signed as {x}" for x in settings.missing)
         yield from (name for name in settings.unsigned if not name.endswith(BASE_SETTING))
 
@@ -171,7 +172,9 @@ def choose_form(
 
     def standing(form: StoredForm) -> tuple[object, ...]:
         is_signed = not form.why_unsigned
-        return is_signed, form.agreed, form.has_signed_settings, configs.count(form.config)
+        # Members that did not pass their tokenizer can agree on a form too.
+        files = form.agreed.files and sum(len(x.companions) for _, x in all_parts(form.config))
+        return is_signed, form.agreed, form.has_signed_settings, files, configs.count(form.config)
 
     best = max(found, key=standing) if found else _without_config(folders, state)
     if best.why_unsigned and not is_trusted:

@@ -36,6 +36,7 @@ from torchbft.primitives.rl import MAX_TOLERANCE, Rl
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch import task as supervised
 from torchbft.pytorch.data import check_dataset
+from torchbft.pytorch.export.configuration import tokenizer_of
 from torchbft.pytorch.export.model_config import update_model_config
 from torchbft.pytorch.extensions.base import LossMeasure, TaskMember, TrainerExtension
 from torchbft.pytorch.joining.inventory import ModelInventory
@@ -226,7 +227,7 @@ class RolloutMember:
     def serve(self, node: NodeClient, folder: Path | None) -> RunOver:
         """Take part only as a worker: run jobs until the run is over. The caller then leaves."""
         if folder is not None:
-            update_model_config(self._model, folder, self._run)
+            update_model_config(self._model, folder, self._run, tokenizer_of(self._task))
         node.start(initial_state(self._model, self._run, folder))
         over = node.next_round()
         assert isinstance(over, RunOver), "a member that does not contribute gets no round"
