@@ -131,6 +131,13 @@ def test_a_seed_gives_the_same_samples_in_both_modes(client: Any) -> None:
     assert len({*sharded}) == 2
 
 
+def test_tensor_parallelism_also_checks_the_log_probabilities(client: Any) -> None:
+    sharded, voted = (complete(client, ["Once", "a"], k, logprobs=2) for k in (0, 3))
+    assert ("unchecked" in sharded.assurance, "unchecked" in voted.assurance) == (False, True)
+    for own, other in zip(sharded.choices, voted.choices, strict=True):
+        assert own.logprobs.token_logprobs == pytest.approx(other.logprobs.token_logprobs, abs=1e-3)
+
+
 def test_a_committee_of_one_reports_its_risk(client: Any) -> None:
     answer = complete(client, redundancy=1, max_tokens=40)
     assert answer.choices[0].text == plain("Once", 40)

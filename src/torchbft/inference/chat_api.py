@@ -108,7 +108,7 @@ class ChatRequest(TextRequest, kw_only=True):
         if (must_call := choice not in ("none", "auto")) and not tools:
             raise invalid("invalid_value", "tool_choice needs a function that is in tools", "tools")
         return ReplyRules(
-            self.response_format and self.response_format.schema,
+            self.response_format.schema if self.response_format else None,
             [] if choice == "none" else [*tools.values()],
             must_call,
             self.parallel_tool_calls and not isinstance(choice, Tool),

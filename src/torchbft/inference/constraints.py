@@ -51,13 +51,15 @@ class Constraints:
         )
         self._tokenizer = _convert(tokenizer, max(vocabulary, len(tokenizer)), self._ends)
         added = tokenizer.get_added_vocab().items()
-        self._special = {text: x for text, x in added if self._tokenizer.is_special_token(x)}
+        self._special: dict[str, int] = {
+            text: x for text, x in added if self._tokenizer.is_special_token(x)
+        }
 
     def split(self, marker: str) -> list[str | int]:
         """Split a text into the ids of its special tokens, and what lies between them."""
         found = sorted((text for text in self._special if text in marker), key=len, reverse=True)
         pieces = re.split(f"({'|'.join(map(re.escape, found))})", marker) if found else [marker]
-        return [self._special.get(piece, piece) for piece in pieces if piece]
+        return [self._special[x] if x in found else x for x in pieces if x]
 
     def grammar_error(self, grammar: str) -> str:
         """Return why a grammar cannot be enforced, or an empty string."""

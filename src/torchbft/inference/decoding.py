@@ -234,6 +234,7 @@ class Decoding:
     Attributes:
         rows: The unfinished texts.
         logits_BV: The logits of the last drafted tokens.
+        corrected_BSV: Those of all tokens that ``correct`` has chosen last.
     """
 
     def __init__(
@@ -241,7 +242,7 @@ class Decoding:
     ) -> None:
         self._generator, self._keeps_all, self.rows = generator, keeps_all, _copies(rows)
         self._columns = max(row.length for row in rows)  # including the padding on the left
-        self._prefilled = 0
+        self._prefilled, self.corrected_BSV = 0, torch.empty(0)
         self._cache: Any = None
         self._draft: tuple[Tensor, Any] | None = None
         """The tokens that the model has read beyond the texts, and the cache that has them."""
@@ -295,7 +296,7 @@ class Decoding:
 
         tokens_BS = torch.full((len(self.rows), proposed_BW.shape[1] + 1), -1)
         read_BW, logits_BSV = read_draft(read, proposed_BW)
-        proposals = read_BW.tolist()
+        proposals, self.corrected_BSV = read_BW.tolist(), logits_BSV
         for index, row in enumerate(_copies(self.rows) if chooses else ()):
             for step, proposal in enumerate([*proposals[index], None]):
                 token = row.choose(row.constrain(logits_BSV[index, step], self._generator))

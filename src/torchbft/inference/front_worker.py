@@ -25,7 +25,7 @@ from torchbft.inference.receipts.signer import LISTED, ReceiptSigner, encode_cla
 from torchbft.inference.rendezvous import MAX_CLAIMS, RankIdentity
 from torchbft.inference.running_batches import RunningBatches
 from torchbft.inference.serving_log import ServingLog
-from torchbft.inference.token_scores import TokenScore, read_texts
+from torchbft.inference.token_scores import TokenScore, embed_together, read_texts
 from torchbft.primitives import wire
 from torchbft.primitives.errors import DecodeError, ReceiptError
 
@@ -73,6 +73,7 @@ class FrontWorker:
         self._timeout, self._order = timeout, [*range(1, signer.offering.peers)]
         self._waiting: queue.SimpleQueue[tuple[Job, _Steps]] = queue.SimpleQueue()
         self._batches = RunningBatches(cast(Any, self._served.generator), self._is_tie)
+        self._unembedded: list[Job] = []
         self._collections: dict[Job, SignatureCollection] = {}
         self._lock, self._wake, self._is_closed = threading.RLock(), threading.Event(), False
         self._thread = threading.Thread(target=self._run, name="front-worker", daemon=True)
@@ -145,17 +146,31 @@ class FrontWorker:
         began = time.monotonic()
         with self._signer.model.using(holds=job.is_drafted or job.redundancy > 0) as model:
             if job.is_drafted and job.tokens is not None:
-                job.embeddings = self._served.encoder.embed(model, job.tokens)
+                yield from self._embed(job, model)
             elif job.is_drafted and job.lengths:
                 yield from self._batches.generate(job, model)
             elif isinstance(request, EmbeddingsRequest):
-                self._signer.check_embeddings(job, model, request.dimensions)
-            if not job.is_drafted or any(choice.scores_prompt for choice in job.choices):
+                own_BE = self._served.encoder.embed(model, job.tokens)
+                self._signer.check_embeddings(job, own_BE, request.dimensions)
+            if job.lacks_scores or (request.receipt and not job.is_drafted):
                 yield from self._score(job, model, signs=request.receipt)
         job.assurance.workers.add(0)
         if request.receipt:
             yield from self._collect(job, request, body, time.monotonic() - began)
         job.emit(None)
+
+    def _embed(self, job: Job, model: Any) -> _Steps:
+        """Embed a job together with those that have arrived by its next turn."""
+        self._unembedded.append(job)
+        yield True
+        jobs, self._unembedded = self._unembedded, []
+        parts = [other.tokens for other in jobs if other.tokens is not None]
+        for other, own_BE in zip(
+            jobs, embed_together(self._served.encoder, model, parts), strict=True
+        ):
+            other.embeddings = own_BE
+        if job.embeddings is None:
+            job.embeddings = self._served.encoder.embed(model, job.tokens)
 
     def _is_tie(self, before: Continuation, logits_V: Tensor) -> bool:
         logits_V = before.constrain(logits_V, self._served.generator)
@@ -166,7 +181,7 @@ class FrontWorker:
         texts = [(choice.row, choice.scores_prompt) for choice in job.choices]
         for index, reading in read_texts(self._served.generator, model, texts):
             choice = job.choices[index]
-            row, choice.ties = choice.row, []
+            row, choice.ties, choice.scores, job.is_read = choice.row, [], [], True
             for place, token, logits_V in reading:
                 if choice.top is not None:
                     choice.scores.append(TokenScore.of(logits_V, token, choice.top))

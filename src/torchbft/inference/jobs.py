@@ -200,6 +200,7 @@ class Job:
         is_cancelled: The client has gone.
         interruptions: How often the group of ranks broke up while computing it.
         is_drafted: Rank 0 computes it alone, and the signers of its receipt check it.
+        is_read: Rank 0 has read its texts alone, and any log probabilities come from that.
         digest: That of its request.
         seed: Used unless the request has one.
         nonce: Likewise.
@@ -218,6 +219,7 @@ class Job:
     is_cancelled: bool = False
     interruptions: int = 0
     is_drafted: bool = False
+    is_read: bool = False
     digest: str = ""
     seed: int = field(default_factory=lambda: secrets.randbits(63))
     nonce: str = field(default_factory=lambda: secrets.token_hex(16))
@@ -230,6 +232,12 @@ class Job:
         return any(choice.top is not None for choice in self.choices)
 
     @property
+    def lacks_scores(self) -> bool:
+        """Whether rank 0 must read the finished texts for their log probabilities."""
+        scored = (choice for choice in self.choices if choice.top is not None)
+        return any(x.scores_prompt or len(x.scores) < len(x.row.tokens) for x in scored)
+
+    @property
     def lengths(self) -> list[int]:
         """The number of tokens in each text that remains to be computed."""
         if self.is_cancelled or self.embeddings is not None:
@@ -238,9 +246,13 @@ class Job:
             return [self.tokens.shape[2]] * self.tokens.shape[1]
         return [choice.row.length for choice in self.choices if not choice.finish_reason]
 
-    def deliver(self, number: int, token: int, generator: Generator) -> None:
-        """Append a token to a choice, and emit what that releases."""
+    def deliver(
+        self, number: int, token: int, generator: Generator, logits_V: Tensor | None = None
+    ) -> None:
+        """Append a token to a choice, and emit what that releases. Its logits give its score."""
         choice = self.choices[number]
+        if logits_V is not None and choice.top is not None and not choice.scores_prompt:
+            choice.scores.append(TokenScore.of(logits_V, token, choice.top))
         known = len(choice.reasoning)
         piece = TextPiece(number, choice.accept(token, generator), choice.reasoning[known:])
         if piece.text or piece.reasoning:

@@ -171,6 +171,12 @@ def embed(
     return embeddings_BE
 
 
+def joined_tokens(parts: Sequence[Tensor]) -> Tensor:
+    """Pad the ids and masks (2, B, T) of several requests, and concatenate their texts."""
+    longest = max(part.shape[2] for part in parts)
+    return torch.cat([nn.functional.pad(part, (0, longest - part.shape[2])) for part in parts], 1)
+
+
 def embed_in_parts(
     model: Callable[..., Any], tokens: Tensor, head: EmbeddingHead = NORMALIZED_MEAN
 ) -> Tensor:

@@ -160,7 +160,7 @@ class Offering:
             "workers": sorted(done.workers),
             "outliers": outliers,
         }
-        if job.has_scores and not job.receipt:
+        if job.is_read and not job.receipt:
             assurance["unchecked"] = ["logprobs"]
         return {"excluded": outliers, "risk": done.risk, "assurance": assurance}
 
@@ -369,9 +369,10 @@ class TextRequest(SamplingRequest, kw_only=True):
 
     def _sampling(self, generator: Generator, seed: int) -> Sampling:
         given = {name: getattr(self, name) for name in Sampling.__struct_fields__}
-        settings = {"temperature": 1.0, "seed": seed, **generator.sampling_defaults}
+        settings: Json = {"temperature": 1.0, "seed": seed, **generator.sampling_defaults}
         settings |= {name: value for name, value in given.items() if value is not None}
-        return Sampling(**settings | {"top_k": max(0, settings.get("top_k", 0))})
+        settings["top_k"] = max(0, settings.get("top_k", 0))  # some clients send -1 for no limit
+        return Sampling(**settings)
 
     def _add_choices(
         self,

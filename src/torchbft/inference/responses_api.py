@@ -166,9 +166,11 @@ def _text_item(job: Job, kind: str, text: str | None) -> Json:
     is_message = kind == "message"
     name = digest_of("item", [job.digest, job.nonce])[:24]
     item = {"id": f"{'msg' if is_message else 'rs'}_{name}", "type": kind}
-    part = {"type": "output_text", "annotations": []} if is_message else {"type": "reasoning_text"}
+    part: Json = (
+        {"type": "output_text", "annotations": []} if is_message else {"type": "reasoning_text"}
+    )
     state = "in_progress" if text is None else "completed"
-    own = {"role": "assistant"} if is_message else {"summary": []}
+    own: Json = {"role": "assistant"} if is_message else {"summary": []}
     return (
         item | own | {"status": state, "content": [] if text is None else [part | {"text": text}]}
     )

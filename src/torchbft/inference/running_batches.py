@@ -15,7 +15,6 @@ from torch import Tensor
 from torchbft.inference.decoding import Continuation, Decoding
 from torchbft.inference.jobs import Job
 from torchbft.inference.models import Generator
-from torchbft.inference.token_scores import TokenScore
 
 
 @dataclass(eq=False)
@@ -88,9 +87,7 @@ class RunningBatches:
             try:
                 if self._is_tie(choice.row, logits_V := batch.decoding.logits_BV[row]):
                     choice.ties.append(len(choice.row.tokens))
-                if choice.top is not None and not choice.scores_prompt:
-                    choice.scores.append(TokenScore.of(logits_V, token, choice.top))
-                job.deliver(number, token, self._generator)
+                job.deliver(number, token, self._generator, logits_V)
             except Exception as error:  # noqa: BLE001 - so may the tokenizer
                 self._errors[job] = error
         keep = [

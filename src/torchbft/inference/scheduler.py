@@ -13,10 +13,11 @@ from contextlib import suppress
 from functools import partial
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from torchbft.inference.decoding import Continuation
 from torchbft.inference.jobs import Assurance, Choice, Job, RequestError, RequestQueue
+from torchbft.inference.models import joined_tokens
 from torchbft.inference.monitoring import Health
 from torchbft.inference.openai_api import Offering
 from torchbft.inference.rendezvous import HELLO_SECONDS, FrontRendezvous
@@ -191,9 +192,7 @@ class Scheduler:
         if not parts:
             rank.exchange(None)
             return
-        longest = max(part.shape[2] for part in parts)
-        padded = [nn.functional.pad(part, (0, longest - part.shape[2])) for part in parts]
-        rank.exchange(batch := Batch(jobs[0].redundancy, tokens=torch.cat(padded, 1).tolist()))
+        rank.exchange(batch := Batch(jobs[0].redundancy, tokens=joined_tokens(parts).tolist()))
         embeddings, assurance = rank.embed(batch)
         self._record(rank, assurance)
         for job, own in zip(
@@ -210,16 +209,19 @@ class Scheduler:
         turn: list[int],
         tokens_BS: Tensor,
         assurance: Assurance,
+        logits_BSV: Tensor,
     ) -> list[bool]:
         """Deliver a round's tokens. ``rows`` and the tokens left in ``turn`` are updated."""
         generator, keep = self._offering.served.generator, []
         assert generator is not None
         self._record(rank, assurance)
-        for (job, number), tokens in zip(rows, tokens_BS.tolist(), strict=True):
+        for row, (job, number) in enumerate(rows):
             choice = job.choices[number]
-            for token in (token for token in tokens if token >= 0):
-                if not choice.finish_reason:
-                    job.deliver(number, token, generator)
+            for step, token in enumerate(tokens_BS[row].tolist()):
+                if token >= 0 and not choice.finish_reason:
+                    job.deliver(
+                        number, token, generator, logits_BSV[row, step] if len(logits_BSV) else None
+                    )
             keep.append(not choice.finish_reason and not job.is_cancelled)
         for job in dict.fromkeys(job for job, _ in rows):
             job.assurance.add(assurance)

@@ -75,8 +75,11 @@ SESSION_ERRORS = (HaltError, MisuseError, UserCodeError)
 ``MisuseError`` means too many calls behind, and ``UserCodeError`` wraps any unexpected exception.
 """
 
-OnRound = Callable[[Tensor, Assurance], list[bool]]
-"""Takes a round's tokens (B, S), padded with -1, and their assurance. Returns which texts go on."""
+OnRound = Callable[[Tensor, Assurance, Tensor], list[bool]]
+"""Takes a round's tokens (B, S), padded with -1, their assurance, and any checked logits (B, S, V).
+
+Returns which texts go on.
+"""
 
 
 def decode_batch(data: bytes, context: int = 0) -> Batch:
@@ -176,7 +179,9 @@ class ServingRank:
                 tokens_BS, assurance = self._vote_on_tokens(decoding, batch.redundancy, workers)
                 workers = assurance.workers
             keep_B = torch.tensor(
-                on_round(tokens_BS, assurance) if on_round else len(tokens_BS) * [0]
+                on_round(tokens_BS, assurance, decoding.corrected_BSV)
+                if on_round
+                else len(tokens_BS) * [0]
             )
             agreed = self.group.from_rank_0(torch.cat([tokens_BS, keep_B.long()[:, None]], 1))
             for state in (decoding, drafter):

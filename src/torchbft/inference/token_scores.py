@@ -1,4 +1,4 @@
-"""Read a finished text in one teacher-forced pass, as a learner reads a rollout.
+"""Read finished texts in teacher-forced passes, as a learner reads a rollout, or embed them.
 
 Shapes: B texts, T tokens, V vocabulary, K most likely tokens.
 """
@@ -8,7 +8,8 @@ from __future__ import annotations
 import copy
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import torch
@@ -16,7 +17,7 @@ from torch import Tensor, nn
 
 from torchbft.features.rollouts.trainer.sampling import forward, padded
 from torchbft.inference.decoding import PREFILL_TOKENS, Continuation
-from torchbft.inference.models import Generator, LanguageModel, Served
+from torchbft.inference.models import Generator, LanguageModel, Served, joined_tokens
 from torchbft.inference.tensor_parallel.sharding import StoredLinear
 from torchbft.inference.user_code import call_user_code
 from torchbft.inference.widened import widen_
@@ -25,8 +26,9 @@ from torchbft.primitives.wire import Count, Wire
 
 MIN_LOG_PROB = -9999.0
 """What the OpenAI API reports for an impossible token."""
-MAX_PADDING = 1.5
-"""Texts share a pass if the longest is at most so many times as long as the shortest."""
+MAX_PADDING, FREE_PADDING = 1.5, 16
+"""Texts share a pass if the longest has at most so many times the shortest's tokens, and so many
+more."""
 HOLD_SECONDS = 60.0
 """How long a rank that also has shards keeps the whole model after using it."""
 
@@ -137,21 +139,39 @@ def read_texts(
 
     An error is raised only by the reading of the text that causes it.
     """
-    groups: list[list[int]] = []
-    for index in sorted(range(len(texts)), key=lambda index: texts[index][0].length):
-        length, last = texts[index][0].length, groups[-1] if groups else []
-        fits = last and (len(last) + 1) * length <= PREFILL_TOKENS
-        if fits and length <= MAX_PADDING * texts[last[0]][0].length:
-            last.append(index)
-        else:
-            groups.append([index])
-    for group in groups:
+    for group in _similar([(1, row.length) for row, _ in texts]):
         own = [texts[index] for index in group]
         shares = len(own) > 1 and isinstance(generator, LanguageModel)
         readings = _read_together(model, own) if shares else None
         yield from zip(
             group, readings or (read_text(generator, model, *x) for x in own), strict=True
         )
+
+
+def _similar(shapes: Sequence[tuple[int, ...]]) -> list[list[int]]:
+    """Group the indices of some shapes (B, T) that can share a pass, the shortest first."""
+    groups: list[list[int]] = []
+    for index in sorted(range(len(shapes)), key=lambda index: shapes[index][1]):
+        length, last = shapes[index][1], groups[-1] if groups else []
+        fits = last and sum(shapes[x][0] for x in (*last, index)) * length <= PREFILL_TOKENS
+        if fits and length <= MAX_PADDING * shapes[last[0]][1] + FREE_PADDING:
+            last.append(index)
+        else:
+            groups.append([index])
+    return groups
+
+
+@torch.no_grad()
+def embed_together(encoder: Any, model: nn.Module, parts: Sequence[Tensor]) -> list[Tensor | None]:
+    """Embed the ids and masks (2, B, T) of several requests. None is left to be embedded alone."""
+    found: dict[int, Tensor] = {}
+    for group in _similar([part.shape[1:] for part in parts]):
+        own = [parts[index] for index in group]
+        with suppress(UserCodeError):
+            if len(own) > 1:
+                vectors_BE = call_user_code(partial(encoder.embed, model, joined_tokens(own)))
+                found |= zip(group, vectors_BE.split([x.shape[1] for x in own]), strict=True)
+    return [found.get(index) for index in range(len(parts))]
 
 
 @torch.no_grad()

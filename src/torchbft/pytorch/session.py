@@ -690,7 +690,7 @@ def join(
             round, and restored after a restart. A moving average of the weights, such as torch's
             ``AveragedModel``, becomes the same at every member, and ``export`` can write it.
         tokenizer: A Hugging Face tokenizer or processor. It is compared with the other members',
-            as the configuration of a transformers or peft model is.
+            as the configuration of a transformers or peft model is, and exported with the model.
         listen: ``HOST:PORT`` for the node to bind, and after a comma CometBFT's, if the others dial
             another address. By default the environment variable ``TORCHBFT_LISTEN``.
         same: What else must be equal at every member, by name: a unit, a list of classes or

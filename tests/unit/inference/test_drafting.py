@@ -230,7 +230,7 @@ def test_a_vote_delivers_its_first_token_alone():
     rank, sizes = ServingRank(served, Mock(from_rank_0=lambda x: x, pace=Mock(timeout=30.0))), []
     rank._vote = lambda compute, *_: (compute(model), Assurance())
 
-    def on_round(tokens_BS, assurance):
+    def on_round(tokens_BS, *_):
         sizes.append(tokens_BS.shape[1])
         return [sum(sizes) < 20]
 

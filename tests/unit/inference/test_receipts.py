@@ -9,7 +9,9 @@ import random
 import struct
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from datetime import date
+from functools import partial
 
 import msgspec
 import openai
@@ -134,6 +136,32 @@ def test_waiting_claims_share_a_pass_and_are_judged_apart(tiny_server):
         assert {*signer.replies(claims)} == {*alone}
     assert [bool(reply.signature) for reply in alone] == [False, True, False, True, True]
     assert passes == [3, 1]
+
+
+def test_waiting_embeddings_share_a_pass_and_are_judged_apart(tiny_server):
+    signer, served, passes = tiny_server.signers[1], tiny_server.served, []
+
+    def embed(job, factor):
+        job.embeddings = served.encoder.embed(served.model, job.tokens).detach() * factor
+
+    cases = ("a", 1), (["bcd", "ef"], 1.01), ("ghijk", 1)
+    claims = [claim_of(signer, {"input": x}, [], partial(embed, factor=f)) for x, f in cases]
+    with (
+        signer.model.using(holds=False) as model,
+        model.register_forward_hook(lambda *call: passes.append(len(call[-1].logits))),
+    ):
+        assert [bool(reply.signature) for reply in signer.replies(claims)] == [True, False, True]
+    assert passes == [4]
+
+
+def test_simultaneous_requests_get_their_own_embeddings(tiny_server):
+    def embed(text, **extra):
+        return tiny_server.client.embeddings.create(input=text, **{"model": "tiny"} | extra).data[0]
+
+    texts = ["a" * length for length in range(1, 9)]
+    with ThreadPoolExecutor(len(texts)) as pool:
+        for text, found in zip(texts, pool.map(partial(embed, **ASK), texts), strict=True):
+            assert found.embedding == pytest.approx(embed(text).embedding, abs=1e-5)
 
 
 def test_a_text_that_breaks_the_model_fails_no_other_claim(tiny_server):

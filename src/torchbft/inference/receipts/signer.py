@@ -21,6 +21,7 @@ from typing import Any
 
 import msgspec
 import torch
+from torch import Tensor
 
 from torchbft.inference import openai_api as api
 from torchbft.inference.chat_api import ChatRequest
@@ -31,7 +32,13 @@ from torchbft.inference.receipts.collection import MAX_REASON, SignatureReply
 from torchbft.inference.receipts.format import SIGN_DOMAIN, ModelIdentity, Receipt
 from torchbft.inference.rendezvous import RankIdentity
 from torchbft.inference.responses_api import ResponsesRequest
-from torchbft.inference.token_scores import Reading, TokenScore, WholeModel, read_texts
+from torchbft.inference.token_scores import (
+    Reading,
+    TokenScore,
+    WholeModel,
+    embed_together,
+    read_texts,
+)
 from torchbft.inference.user_code import call_user_code
 from torchbft.primitives import wire
 from torchbft.primitives.errors import DecodeError, ReceiptError, TorchbftError
@@ -83,16 +90,18 @@ class _Check:
     Attributes:
         digest: What it would sign.
         unread: An entry for each text that the model has yet to read.
+        unembedded: The job with claimed embeddings, and how many of their values are used.
         reason: Why it rejects the claim.
     """
 
     digest: bytes = bytes(32)
     unread: list[Choice] = field(default_factory=list)
+    unembedded: tuple[Job, int | None] | None = None
     reason: str | None = None
 
     @property
     def is_over(self) -> bool:
-        return self.reason is not None or not self.unread
+        return self.reason is not None or not (self.unread or self.unembedded)
 
     def attempt(self, step: Callable[[], None]) -> None:
         try:
@@ -171,6 +180,7 @@ class ReceiptSigner:
                 check.attempt(partial(self._rebuild, check, data, held))
                 if check.is_over:
                     yield self._reply(check)
+            yield from self._embedding_replies([x for x in checks if x.unembedded], model)
             texts = [(check, choice) for check in checks for choice in check.unread]
             rows = [(choice.row, choice.scores_prompt) for _, choice in texts]
             for index, reading in read_texts(generator, model, rows) if generator else ():
@@ -181,6 +191,20 @@ class ReceiptSigner:
                     if check.is_over:
                         yield self._reply(check)
 
+    def _embedding_replies(self, checks: list[_Check], model: Any) -> Iterator[SignatureReply]:
+        encoder: Any = self.offering.served.encoder
+        claimed: list[Any] = [check.unembedded for check in checks]
+
+        def compare(job: Job, width: int | None, own_BE: Tensor | None) -> None:
+            with torch.no_grad():
+                own_BE = encoder.embed(model, job.tokens) if own_BE is None else own_BE
+            self.check_embeddings(job, own_BE, width)
+
+        found = embed_together(encoder, model, [job.tokens for job, _ in claimed])
+        for check, (job, width), own_BE in zip(checks, claimed, found, strict=True):
+            check.attempt(partial(compare, job, width, own_BE))
+            yield self._reply(check)
+
     def _reply(self, check: _Check) -> SignatureReply:
         if check.reason is None:
             return SignatureReply(check.digest, self.key.sign(SIGN_DOMAIN, check.digest), "")
@@ -189,7 +213,7 @@ class ReceiptSigner:
 
     @torch.no_grad()
     def _rebuild(self, check: _Check, data: bytes, held: ExitStack) -> None:
-        """Check all of a claim except its texts' tokens and scores."""
+        """Check all of a claim except what needs the model."""
         claim = wire.decode(data, AnswerClaim, limit=wire.MAX_CONTROL_BYTES)
         stated = decode_json(claim.receipt, Receipt)
         check.digest = stated.digest
@@ -207,9 +231,9 @@ class ReceiptSigner:
             values = tensor_from_bytes(memoryview(bytearray(claim.embeddings)), torch.float32)
             job.embeddings = values.view(job.tokens.shape[1], served.encoder.width)
         _require_equal(stated, self.describe(job, request))
-        model = held.enter_context(self.model.using(holds=request.redundancy != 0))
+        held.enter_context(self.model.using(holds=request.redundancy != 0))
         if isinstance(request, api.EmbeddingsRequest):
-            self.check_embeddings(job, model, request.dimensions)
+            check.unembedded = job, request.dimensions
         check.unread = [*job.choices]
 
     def _check_text(self, choice: Choice, reading: Reading) -> None:
@@ -232,12 +256,11 @@ class ReceiptSigner:
             is_certain = candidates(MUST_LIST * tolerance) == [token]
             _require(is_certain or place in ties, f"token {place} is an unlisted tie")
 
-    def check_embeddings(self, job: Job, model: Any, width: int | None) -> None:
+    def check_embeddings(self, job: Job, own_BE: Tensor, width: int | None) -> None:
         """Raise ReceiptError unless the first ``width`` values of each are the model's."""
         tolerance = self.tolerance * EMBEDDING_SHARE
-        encoder: Any = self.offering.served.encoder
         assert job.embeddings is not None
-        own_BE = encoder.embed(model, job.tokens)[:, :width].double()
+        own_BE = own_BE[:, :width].double()
         errors_B = (job.embeddings[:, :width] - own_BE).norm(dim=1)
         is_close_B = errors_B.isfinite() & (errors_B <= tolerance * own_BE.norm(dim=1))
         _require(is_close_B.all(), "an embedding is not the model's")

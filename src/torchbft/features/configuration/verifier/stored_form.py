@@ -173,7 +173,7 @@ def choose_form(
     def standing(form: StoredForm) -> tuple[object, ...]:
         is_signed = not form.why_unsigned
         # Members that did not pass their tokenizer can agree on a form too.
-        files = form.agreed.files and sum(len(x.companions) for _, x in all_parts(form.config))
+        files = form.agreed.files * sum(len(x.companions) for _, x in all_parts(form.config))
         return is_signed, form.agreed, form.has_signed_settings, files, configs.count(form.config)
 
     best = max(found, key=standing) if found else _without_config(folders, state)
