@@ -28,7 +28,8 @@ MAX_NAMED = 12
 _LOAD_WITH = {
     "state_dict": "model.load_state_dict(safetensors.torch.load_file({weights!r}))",
     "transformers": "the model class's from_pretrained({folder!r})",
-    "peft": "peft.PeftModel.from_pretrained(base_model, {folder!r})",
+    "peft": "peft.PeftModel.from_pretrained(base_model, {folder!r}), after any resizing of its"
+    " embeddings that the training did",
     "dcp": "torch.distributed.checkpoint.load(model.state_dict(), checkpoint_id={weights!r})",
 }
 

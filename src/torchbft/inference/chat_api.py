@@ -8,9 +8,10 @@ from typing import Annotated, Any, ClassVar, Literal
 import msgspec
 from msgspec import Meta, field
 
+from torchbft.inference.chat.grammar import reply_grammar
 from torchbft.inference.chat.messages import ChatMessage, FunctionTool, Json, without_labels
 from torchbft.inference.chat.reader import ReplyReader
-from torchbft.inference.chat.syntax import ReplyRules, reply_grammar
+from torchbft.inference.chat.syntax import ReplyRules
 from torchbft.inference.jobs import MAX_REQUEST_TOKENS, Choice, Job
 from torchbft.inference.models import LanguageModel, Served
 from torchbft.inference.openai_api import ChunkWriter, Offering, TextRequest, TopCount, invalid
@@ -142,7 +143,7 @@ def _follow_rules(choices: list[Choice], generator: LanguageModel, rules: ReplyR
     if reasoning := template.syntax.reasoning:
         end = generator.decode(choices[0].row.prompt[-MARKER_TOKENS:], special=True)
         begun = reasoning.opening * end.rstrip().endswith(reasoning.opening.rstrip())
-    if template.syntax.call.between is None and any(tool.strict for tool in rules.tools):
+    if not template.syntax.call.is_json and any(tool.strict for tool in rules.tools):
         message = "this model's tool calls are not JSON, so strict cannot be enforced; omit it"
         raise invalid("unsupported_parameter", message, "tools")
 
@@ -152,10 +153,10 @@ def _follow_rules(choices: list[Choice], generator: LanguageModel, rules: ReplyR
     grammar = reply_grammar(template.syntax, rules, split, is_reasoning=bool(begun))
     if grammar and (error := generator.constraints.grammar_error(grammar)):
         raise invalid("invalid_schema", f"cannot enforce the schema: {error}")
-    parsing = template.response_template(has_tools=bool(rules.tools))
+    parsing = template.response_template([tool.name for tool in rules.tools])
     for choice in choices:
         choice.row.grammar = grammar
-        choice.reader = ReplyReader(template, parsing, rules.tools, begun) if parsing else None
+        choice.reader = ReplyReader(template, parsing, rules, begun) if parsing else None
 
 
 class _ChatWriter(ChunkWriter):

@@ -1,7 +1,7 @@
 """Keep generated text within a grammar, by masking logits with llguidance.
 
-A mask is a function of the grammar and the tokens so far. So every rank and every signer gets the
-same one, and a rank can join a text at any token.
+A mask is a function of the grammar and the tokens so far, so a rank can join a text at any token.
+Only whether the library reaches its limit on work depends on what a rank has computed before.
 
 Shapes: V vocabulary.
 """
@@ -21,8 +21,14 @@ import torch
 from torch import Tensor
 
 MAX_GRAMMAR_BYTES = 1 << 17
+MAX_ITEMS = 8000
+"""The parser's alternatives at one place. Each optional property adds four."""
 MAX_MATCHERS = 96
 """Enough for a full batch each of a session, of receipts and of drafts that were discarded."""
+
+
+class NoTokenError(ValueError):
+    """No token can continue a text, or finding out is beyond the library's limits."""
 
 
 @dataclass(eq=False)
@@ -67,19 +73,21 @@ class Constraints:
             return f"the schemas take {size:,} bytes, but the limit is {MAX_GRAMMAR_BYTES:,}"
         matcher = self._new_matcher(grammar)
         matcher.compute_bitmask()
-        return str(matcher.get_error()).partition("\n")[0][:300]
+        error = re.sub(r"^at \d+\(\d+\): ", "", str(matcher.get_error()).partition("\n")[0])
+        return "no text fits it" if error == "NoExtensionBias" else error[:300]
 
     def apply(self, grammar: str, tokens: list[int], logits_V: Tensor) -> Tensor:
         """Return the logits, with minus infinity for the tokens that cannot come next.
 
-        If none can, as when a limit of the library is reached, the text ends. ``is_complete`` then
-        reports that, whereas an exception here would fail the whole batch at only some ranks.
+        Raises:
+            NoTokenError: None can.
         """
         with self._lock:
-            mask = bytearray(self._matcher(grammar, tokens).compute_logit_bias())
+            matcher = self._matcher(grammar, tokens)
+            mask, has_failed = bytearray(matcher.compute_logit_bias()), matcher.is_error()
         is_allowed_V = torch.frombuffer(mask, dtype=torch.uint8)[: len(logits_V)].bool()
-        if not is_allowed_V.any():
-            is_allowed_V[self._ends] = True
+        if has_failed or not is_allowed_V.any():
+            raise NoTokenError("the text cannot be kept within its schema; simplify that")
         return logits_V.where(is_allowed_V.to(logits_V.device), -torch.inf)
 
     def is_complete(self, grammar: str, tokens: list[int]) -> bool:
@@ -112,7 +120,7 @@ class Constraints:
     def _new_matcher(self, grammar: str) -> Any:
         import llguidance
 
-        limits = llguidance.LLParserLimits(verbose_errors=False)
+        limits = llguidance.LLParserLimits(max_items_in_row=MAX_ITEMS, verbose_errors=False)
         return llguidance.LLMatcher(self._tokenizer, grammar, log_level=0, limits=limits)
 
 

@@ -23,7 +23,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from torchbft.inference.constraints import MAX_GRAMMAR_BYTES
+from torchbft.inference.constraints import MAX_GRAMMAR_BYTES, NoTokenError
 from torchbft.inference.models import Generator, LanguageModel
 from torchbft.inference.tensor_parallel import kv_cache
 from torchbft.inference.user_code import call_user_code
@@ -271,7 +271,7 @@ class Decoding:
             columns, drafted = self._columns + drafted, drafted + 1
             self.logits_BV = self._logits(model, rows, cache, columns, columns)[:, -1]
             for row, logits_V in zip(rows, self.logits_BV, strict=True):
-                row.tokens.append(row.choose(row.constrain(logits_V, self._generator)))
+                row.tokens.append(self._choose(row, logits_V))
         new = [row.tokens[len(row.tokens) - drafted :] for row in rows]
         tokens_BS = torch.tensor(new, dtype=torch.int64)
         self._draft = tokens_BS[:, :-1], cache
@@ -299,7 +299,7 @@ class Decoding:
         proposals, self.corrected_BSV = read_BW.tolist(), logits_BSV
         for index, row in enumerate(_copies(self.rows) if chooses else ()):
             for step, proposal in enumerate([*proposals[index], None]):
-                token = row.choose(row.constrain(logits_BSV[index, step], self._generator))
+                token = self._choose(row, logits_BSV[index, step])
                 row.tokens.append(token)
                 tokens_BS[index, step] = token
                 if token != proposal or self._has_ended(row):
@@ -369,6 +369,13 @@ class Decoding:
             return kv_cache.fork(self._cache)
         cache = kv_cache.new_cache(self._generator.model)
         return kv_cache.keep_all(cache) if self._keeps_all else cache
+
+    def _choose(self, row: Continuation, logits_V: Tensor) -> int:
+        """A text that cannot go on ends, since raising would fail the batch at only some ranks."""
+        try:
+            return row.choose(row.constrain(logits_V, self._generator))
+        except NoTokenError:
+            return min(self._generator.end_tokens)
 
     def _has_ended(self, row: Continuation) -> bool:
         return len(row.tokens) >= row.limit or not self._generator.end_tokens.isdisjoint(row.tokens)

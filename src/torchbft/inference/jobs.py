@@ -137,7 +137,7 @@ class Choice:
             forms = text, decode(row.tokens, special=True) if self.stop else ""
         text = forms[0]
         cuts = [[form.index(stop) for stop in self.stop if stop in form] for form in forms]
-        if any(cuts) or is_end:
+        if any(cuts) or is_end or (self.reader and self.reader.is_full):
             self.finish_reason = "tool_calls" if self.calls else "stop"
         elif is_last:
             self.finish_reason = "length"
@@ -156,12 +156,15 @@ class Choice:
         return piece
 
     def check_complete(self, generator: Any) -> None:
-        """Raise RequestError if the text has ended outside its grammar."""
+        """Raise RequestError if the text has ended outside its grammar, or without its call."""
         row = self.row
-        has_ended = row.grammar and row.tokens[-1] in generator.end_tokens
-        if has_ended and not generator.constraints.is_complete(row.grammar, row.tokens[:-1]):
+        if not (row.grammar and row.tokens[-1] in generator.end_tokens):
+            return
+        if not generator.constraints.is_complete(row.grammar, row.tokens[:-1]):
             message = "the answer could not be kept within the schema; simplify that"
             raise RequestError(500, "schema_not_met", message)
+        if self.reader and self.reader.lacks_call:
+            raise RequestError(500, "schema_not_met", "the model's tool call is malformed; retry")
 
     def _open_stops(self, text: str) -> list[int]:
         """Return where a stop string may have begun."""

@@ -199,7 +199,9 @@ class ApiRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         try:
             self.fill(job, offering.served)
         except (UserCodeError, ConfigError) as error:
-            raise invalid("invalid_input", f"cannot use the input: {error}") from None
+            raise invalid(
+                "invalid_input", f"cannot use the input: {error.__cause__ or error}"
+            ) from None
         return job
 
     def fill(self, job: Job, served: Served) -> None:

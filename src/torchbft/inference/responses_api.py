@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable
 from itertools import count
-from typing import Any, ClassVar, Literal
+from typing import ClassVar, Literal
 
 import msgspec
 from msgspec import field
@@ -22,6 +22,7 @@ from torchbft.inference.openai_api import (
     parse_fields,
 )
 from torchbft.inference.receipts.format import digest_of
+from torchbft.inference.response_events import ItemEvents, event, item_events
 
 
 class _Part(msgspec.Struct):
@@ -130,7 +131,10 @@ class ResponsesRequest(SamplingRequest, kw_only=True):
         output = [_text_item(job, kind, text) for kind, text in texts.items() if text]
         output += [_call_item(call) for call in job.tool_calls(0)]
         prompt, new = len(choice.row.prompt), len(choice.row.tokens)
-        usage = {"input_tokens": prompt, "output_tokens": new, "total_tokens": prompt + new}
+        usage: Json = {"input_tokens": prompt, "output_tokens": new, "total_tokens": prompt + new}
+        reasoned = choice.reader.reasoning_tokens if choice.reader else 0
+        usage["input_tokens_details"] = {"cached_tokens": 0}
+        usage["output_tokens_details"] = {"reasoning_tokens": reasoned}
         body = self.head(job, offering) | {"status": "completed", "output": output, "usage": usage}
         if choice.finish_reason == "length":
             body |= {"status": "incomplete", "incomplete_details": {"reason": "max_output_tokens"}}
@@ -161,19 +165,15 @@ def _text(parts: str | list[_Part] | None) -> str | None:
     return "\n".join(x.text or x.refusal for x in parts) if isinstance(parts, list) else parts
 
 
-def _text_item(job: Job, kind: str, text: str | None) -> Json:
-    """Return the item for the reasoning or the message. Without a text, it has just begun."""
-    is_message = kind == "message"
+def _text_item(job: Job, kind: str, text: str) -> Json:
+    """Return the item for the reasoning or the message."""
     name = digest_of("item", [job.digest, job.nonce])[:24]
-    item = {"id": f"{'msg' if is_message else 'rs'}_{name}", "type": kind}
-    part: Json = (
-        {"type": "output_text", "annotations": []} if is_message else {"type": "reasoning_text"}
-    )
-    state = "in_progress" if text is None else "completed"
-    own: Json = {"role": "assistant"} if is_message else {"summary": []}
-    return (
-        item | own | {"status": state, "content": [] if text is None else [part | {"text": text}]}
-    )
+    item: Json = {"type": kind, "status": "completed"}
+    if kind == "reasoning":
+        part: Json = {"type": "reasoning_text", "text": text}
+        return item | {"id": f"rs_{name}", "summary": [], "content": [part]}
+    part = {"type": "output_text", "text": text, "annotations": []}
+    return item | {"id": f"msg_{name}", "role": "assistant", "content": [part]}
 
 
 def _call_item(call: Json) -> Json:
@@ -188,58 +188,39 @@ class _EventWriter:
 
     def __init__(self, request: ResponsesRequest, job: Job, offering: Offering) -> None:
         self._request, self._job, self._offering = request, job, offering
-        self._numbers, self._begun = count(), list[str]()
+        self._numbers, self._texts = count(), dict[str, str]()
+        """What has been sent of the reasoning and of the message, in that order."""
 
     def first_events(self) -> list[Json]:
         head = self._request.head(self._job, self._offering)
-        return [self._event(kind, response=head) for kind in ("created", "in_progress")]
+        return self._numbered(event(kind, response=head) for kind in ("created", "in_progress"))
 
     def events(self, piece: TextPiece) -> list[Json]:
-        texts = {"reasoning": piece.reasoning, "message": piece.text}
-        return [x for kind, text in texts.items() if text for x in self._grow(kind, text)]
+        events = []
+        for kind, text in {"reasoning": piece.reasoning, "message": piece.text}.items():
+            if text and kind not in self._texts:
+                events += self._current().closing if self._texts else []
+                self._texts[kind] = ""
+                events += self._current().opening
+            if text:
+                self._texts[kind] += text
+                events.append(self._current().delta | {"delta": text})
+        return self._numbered(events)
 
     def last_events(self) -> list[Json]:
-        response, events = self._request.response(self._job, self._offering), []
-        for index, item in enumerate(response["output"]):
-            place = {"item_id": item["id"], "output_index": index}
-            if item["type"] == "function_call":
-                empty, arguments = (
-                    item | {"arguments": "", "status": "in_progress"},
-                    item["arguments"],
-                )
-                events += [
-                    self._event("output_item.added", output_index=index, item=empty),
-                    self._event("function_call_arguments.delta", **place, delta=arguments),
-                    self._event(
-                        "function_call_arguments.done",
-                        **place,
-                        arguments=arguments,
-                        name=item["name"],
-                    ),
-                ]
-            else:
-                (part,), place["content_index"] = item["content"], 0
-                events += [
-                    self._event(f"{part['type']}.done", **place, text=part["text"], logprobs=[]),
-                    self._event("content_part.done", **place, part=part),
-                ]
-            events.append(self._event("output_item.done", output_index=index, item=item))
-        return [*events, self._event(response["status"], response=response)]
+        response = self._request.response(self._job, self._offering)
+        events = self._current().closing if self._texts else []
+        for index in range(len(self._texts), len(response["output"])):
+            opening, delta, closing = item_events(index, response["output"][index])
+            events += [*opening, delta, *closing]
+        return self._numbered([*events, event(response["status"], response=response)])
 
     def failure(self, error: RequestError) -> Json:
-        return self._event("", **error.body["error"] | error.body) | {"type": "error"}
+        return self._numbered([error.body["error"] | error.body | {"type": "error"}])[0]
 
-    def _grow(self, kind: str, text: str) -> Iterator[Json]:
-        (part,) = (item := _text_item(self._job, kind, ""))["content"]
-        is_new = kind not in self._begun
-        self._begun += [kind] * is_new
-        index = self._begun.index(kind)
-        place = {"item_id": item["id"], "output_index": index, "content_index": 0}
-        if is_new:
-            begun = _text_item(self._job, kind, None)
-            yield self._event("output_item.added", output_index=index, item=begun)
-            yield self._event("content_part.added", **place, part=part)
-        yield self._event(f"{part['type']}.delta", **place, delta=text, logprobs=[])
+    def _current(self) -> ItemEvents:
+        *_, (kind, text) = self._texts.items()
+        return item_events(len(self._texts) - 1, _text_item(self._job, kind, text))
 
-    def _event(self, kind: str, /, **fields: Any) -> Json:
-        return fields | {"type": f"response.{kind}", "sequence_number": next(self._numbers)}
+    def _numbered(self, events: Iterable[Json]) -> list[Json]:
+        return [each | {"sequence_number": next(self._numbers)} for each in events]

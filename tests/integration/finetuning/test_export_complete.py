@@ -14,7 +14,9 @@ from torchbft import join
 from torchbft.inference.checkpoint import find_model
 from torchbft.inference.models import Served
 from torchbft.net.ports import free_ports
+from torchbft.primitives.configuration import entries_of
 from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.pytorch.export.configuration import has_other_template, tokenizer_settings
 from torchbft.pytorch.export.model_config import MODEL_CONFIG, load_model_config, save_model_config
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("warm_children")]
@@ -126,6 +128,14 @@ def test_members_store_the_same_files_wherever_their_tokenizer_is(adapted, trans
     first, second = (load_model_config(tmp_path / name) for name in ("base", "secret"))
     assert first == second
     assert "tokenizer.json" in first.companions
+
+
+@pytest.mark.parametrize("signed", [TRAINED, None, {"default": TRAINED, "tool_use": "tools"}])
+def test_a_stored_template_is_compared_with_the_signed_one(adapted, signed, tmp_path):
+    entries = entries_of(tokenizer_settings(tiny_models.tokenizer(signed)))
+    for template, differs in (signed, False), (tiny_models.TEMPLATE, True):
+        save_model_config(adapted, tmp_path, tokenizer=tiny_models.tokenizer(template))
+        assert has_other_template(load_model_config(tmp_path), entries) == differs
 
 
 @pytest.mark.parametrize("name", ["../vocab.txt", "/vocab.txt", "model.py", "model.safetensors"])

@@ -1,6 +1,5 @@
 """The ``openai`` client's helpers for JSON, tools and Responses, with their receipts."""
 
-import copy
 import json
 from typing import Literal
 
@@ -115,6 +114,7 @@ def test_responses_have_reasoning_calls_and_parsed_answers(server):
     first = responses.create(**RESPONSE)
     verify_receipt(RUN, RESPONSE, first)
     assert [item.type for item in first.output] == ["reasoning", "function_call"]
+    assert 0 < first.usage.output_tokens_details.reasoning_tokens < first.usage.output_tokens
     result = {"type": "function_call_output", "call_id": first.output[1].call_id, "output": "Done"}
     request = {"model": "tiny", "input": [USER, *first.output, result], "text_format": Pick}
     with responses.stream(**request, instructions="Be brief") as stream:
@@ -130,13 +130,32 @@ def test_responses_have_reasoning_calls_and_parsed_answers(server):
 def test_no_event_of_a_response_can_be_changed(server, form):
     events = [event.model_dump() for event in server.client.responses.create(**form, stream=True)]
     verify_receipt(RUN, form, events)
-    texts = {"delta", "text", "arguments"}
-    for place in (n for n, event in enumerate(events) if texts & event.keys()):
-        changed = copy.deepcopy(events)
-        changed[place] |= dict.fromkeys(texts & changed[place].keys(), "other")
-        with pytest.raises(ReceiptError):
-            verify_receipt(RUN, form, changed)
     assert json.dumps(events).count(".delta") > 2
+    for place, event in enumerate(events):
+        edits = [[], [event, event], [event | {"choices": [{"delta": {"content": "Forged"}}]}]]
+        names = event.keys() & {"delta", "text", "arguments", "name", "item_id"}
+        for edit in edits + [[event | {name: "other"}] for name in names]:
+            changed = [*events[:place], *edit, *events[place + 1 :]]
+            with pytest.raises(ReceiptError):
+                verify_receipt(
+                    RUN, form, [x | {"sequence_number": n} for n, x in enumerate(changed)]
+                )
+
+
+def test_a_receipt_vouches_for_no_other_kind_of_answer(server, tiny_server):
+    request = RECEIPT | {"input": "Hi"}
+    embedded = tiny_server.client.embeddings.create(**request).model_dump()
+    verify_receipt(RUN, request, embedded)
+    with raises(ReceiptError, "receipt-output"):
+        verify_receipt(RUN, request, embedded | {"output": [{"type": "message"}]})
+    whole = server.client.chat.completions.create(**CHAT).model_dump() | {"status": "completed"}
+    kinds = enumerate(("created", "in_progress", "completed"))
+    events = [
+        {"type": f"response.{x}", "sequence_number": n, "response": whole | {"output": []}}
+        for n, x in kinds
+    ]
+    with raises(ReceiptError, "receipt-malformed"):
+        verify_receipt(RUN, CHAT, events)
 
 
 @pytest.mark.parametrize(

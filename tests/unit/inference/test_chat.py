@@ -2,8 +2,10 @@
 
 import json
 import re
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
+from random import Random
 
 import pytest
 import torch
@@ -13,6 +15,7 @@ from torchbft.inference.chat_api import ChatRequest
 from torchbft.inference.jobs import RequestError
 from torchbft.inference.models import LanguageModel, Served
 from torchbft.inference.openai_api import Offering, parse
+from torchbft.inference.responses_api import ResponsesRequest
 
 TEMPLATES = Path(find_spec("trl").origin).with_name("chat_templates")
 CONTROL = r"<[|｜][^<>\s]{1,30}[|｜]>|</?think>|</?tool_call>|\[(?:TOOL_CALLS|ARGS|/?THINK)\]"
@@ -82,6 +85,7 @@ def read(offering, job, text):
         ("qwen3", "qwen3", f"<think>\nHm\n</think>\n\nWait.\n{TAGGED}", "Hm", "Wait.", 1),
         ("qwen3_thinking_2507", "llama", f"Hm\n</think>\n\n{TAGGED}", "Hm", "", 1),
         ("deepseek_r1_distill", "qwen2", f"Hm\n</think>\n\n{TAGGED}", "Hm", "", 1),
+        ("qwen3_coder", "qwen3_moe", TAGGED, "", "", 1),
         ("llama3_1", "llama", f'{{"name": "weather", "parameters": {ARGUMENTS}}}', "", "", 1),
         (
             *("mistral_large_4", "llama"),
@@ -111,11 +115,23 @@ def test_calls_in_a_models_own_syntax_are_allowed_and_parsed(
     calls = [("weather", json.loads(ARGUMENTS))] * count
     assert read(offering, job, reply) == (reasoning, answer, calls)
     assert job.choices[0].finish_reason == "tool_calls"
-    made = {"role": "assistant", "content": None, "tool_calls": job.tool_calls(0)[:1]}
-    result = {"role": "tool", "tool_call_id": made["tool_calls"][0]["id"], "content": "Sunny"}
-    system = {"role": "system", "content": "Be brief"}
-    prompt = prompt_of(offering, tools=TOOLS, messages=[system, USER, made, result])
-    assert all(text in prompt for text in ("Be brief", "days", "Zürich", "Sunny"))
+    made = {"role": "assistant", "content": "Looking", "tool_calls": job.tool_calls(0)[:1]}
+    made["tool_calls"].append(
+        {"id": "other0000", "function": {"name": "weather", "arguments": '{"city": "Oslo"}'}}
+    )
+    results = [
+        {"role": "tool", "tool_call_id": x["id"], "content": f"Sunny {x['id'][::-1]}"}
+        for x in made["tool_calls"]
+    ]
+    system = [
+        {"role": "system", "content": "Be brief"},
+        {"role": "developer", "content": "Be kind"},
+    ]
+    prompt = prompt_of(offering, tools=TOOLS, messages=[*system, USER, made, *results[::-1]])
+    assert all(
+        text in prompt for text in ("Be brief", "Be kind", "days", "Looking", "Zürich", "Oslo")
+    )
+    assert prompt.count("Sunny") == 2
 
 
 @pytest.mark.parametrize(
@@ -142,6 +158,44 @@ def test_a_call_must_follow_its_schema_and_the_limit_on_calls():
     assert not is_allowed(offering, job, TAGGED.replace("2", '"two"'))
     assert not is_allowed(offering, job, f"{TAGGED}\n{TAGGED}")
     assert "days" not in prompt_of(offering, tools=TOOLS, tool_choice="none")
+
+
+def test_an_answer_may_look_like_the_start_of_a_bare_call():
+    offering, answer = offering_with("llama3_1"), '{"name": "Alice"}'
+    call = f'{{"name": "weather", "parameters": {ARGUMENTS}}}'
+    schema = {
+        "type": "object",
+        "properties": {"name": {"type": "string"}},
+        "additionalProperties": False,
+    }
+    for form in None, {"type": "json_schema", "json_schema": {"schema": schema}}:
+        job = job_for(offering, tools=TOOLS, response_format=form)
+        allowed = [is_allowed(offering, job, x) for x in (answer, call, call.replace("2", "[]"))]
+        assert allowed == [True, True, False]
+        assert read(offering, job, answer) == ("", answer, [])
+
+
+def test_calls_that_are_not_json_follow_the_tool_choice():
+    offering, call = (
+        offering_with("qwen3_5_nothink", "qwen3_5_text"),
+        f"<tool_call>\n{XML}\n</function>\n</tool_call>",
+    )
+    assert (
+        len(read(offering, job_for(offering, tools=TOOLS, parallel_tool_calls=False), 2 * call)[2])
+        == 1
+    )
+    job = job_for(offering, tools=TOOLS, tool_choice="required")
+    assert not is_allowed(offering, job, call.replace("weather", "weather_now"))
+    tagged = job_for(offering_with("smollm2"), tools=TOOLS, tool_choice="required")
+    read(offering_with("smollm2"), tagged, TAGGED.replace('"days": 2', '"other": 1e999'))
+    with pytest.raises(RequestError):
+        tagged.choices[0].check_complete(offering_with("smollm2").served.generator)
+
+
+def test_only_the_start_of_a_reply_is_reasoning():
+    offering, answer = offering_with("qwen3", "qwen3"), "The tags are <think> and </think>."
+    for before, reasoning in ("<think>Hm</think>", "Hm"), ("", ""):
+        assert read(offering, job_for(offering), before + answer) == (reasoning, answer, [])
 
 
 def test_an_unfinished_call_is_returned_as_text():
@@ -173,8 +227,10 @@ def nested(depth):
         {"$ref": "#/$defs/missing"},
         {"type": "array", "uniqueItems": True, "x-guidance": {"lenient": True}},
         {"type": "integer", "minimum": 2, "maximum": 1},
+        {"$ref": "#/$defs/0", "$defs": {n: {"$ref": f"#/$defs/{n + 1}"} for n in range(3000)}},
+        {"required": [*map(str, range(3000))]},
     ],
-    ids=["deep", "large", "pattern", "reference", "unsupported", "impossible"],
+    ids=["deep", "large", "pattern", "reference", "unsupported", "impossible", "chain", "wide"],
 )
 def test_a_schema_that_cannot_be_enforced_is_rejected(schema):
     form = {"type": "json_schema", "json_schema": {"schema": schema}}
@@ -208,6 +264,7 @@ def test_no_message_is_dropped():
     )
     system, reply = ({"role": role, "content": "Text"} for role in ("system", "assistant"))
     assert prompt_of(offering, messages=[system, USER]) == "Text\n\nWeather?"
+    assert "Text\n\nWeather?" in prompt_of(offering_with("gemma"), messages=[system, USER])
     with pytest.raises(RequestError):
         job_for(offering, messages=[USER, reply, USER])
 
@@ -231,7 +288,8 @@ def test_options_reach_the_template_but_cannot_replace_it():
         ({"reasoning_content": None, "tool_call_id": None, "audio": None, "tool_calls": []}, True),
         ({"reasoning": "Hm", "provider_specific_fields": {"a": 1}, "images": []}, True),
         ({"images": ["a"]}, False),
-        ({"tool_calls": [{"id": "a", "function": {"name": "f", "arguments": "{"}}]}, False),
+        ({"tool_calls": [{"id": "a", "function": {"name": "f", "arguments": "{"}}]}, True),
+        ({"tool_calls": [{"id": "a", "type": "custom", "custom": {}}]}, False),
     ],
 )
 def test_a_reply_is_accepted_as_clients_send_it_back(extra, is_accepted):
@@ -258,3 +316,42 @@ def test_omitted_parameters_follow_the_model_and_then_the_api(settings, asked, e
     vars(offering.served.model.generation_config).update(settings)
     sampling = job_for(offering, **asked).choices[0].row.sampling
     assert (sampling.temperature, sampling.top_k) == expected
+
+
+def mutated(value, draws):
+    """Replace or remove one value somewhere in a JSON document."""
+    if not isinstance(value, dict | list) or not value or draws.random() < 0.1:
+        return draws.choice(
+            [None, "", "<|im_end|>", 0, -1.5, 2**70, True, [], {}, [{}], {"type": 1}]
+        )
+    key = draws.choice([*value] if isinstance(value, dict) else range(len(value)))
+    (changed := value.copy())[key] = mutated(value[key], draws)
+    if draws.random() < 0.1:
+        del changed[key]
+    return changed
+
+
+@pytest.mark.parametrize("kind", [ChatRequest, ResponsesRequest])
+def test_any_body_gives_a_job_or_status_400(kind):
+    call, form = {"name": "weather", "arguments": "{}"}, {"name": "city", "schema": CITY}
+    reply = {"role": "assistant", "content": "a", "tool_calls": [{"id": "a", "function": call}]}
+    chat = {"messages": [USER, reply, {"role": "tool", "tool_call_id": "a", "content": "b"}]}
+    chat |= {"tools": TOOLS, "response_format": {"type": "json_schema", "json_schema": form}}
+    items = [
+        USER,
+        call | {"type": "function_call"},
+        {"type": "function_call_output", "output": "b"},
+    ]
+    response = {"input": items, "text": {"format": form | {"type": "json_schema"}}}
+    response["tools"] = [TOOLS[0]["function"] | {"type": "function"}]
+    fields = (chat if kind is ChatRequest else response) | {"chat_template_kwargs": {"a": 1}}
+    offering, draws, statuses = replace(offering_with("qwen3"), has_keys=True), Random(0), set()
+    for _ in range(300):
+        body = json.dumps(
+            mutated(fields | {"receipt": True, "tool_choice": "auto"}, draws)
+        ).encode()
+        try:
+            statuses.add(parse(body, kind).job(offering, body) and 200)
+        except RequestError as error:
+            statuses.add(error.status)
+    assert statuses == {200, 400}

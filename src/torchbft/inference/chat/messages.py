@@ -37,12 +37,6 @@ class FunctionCall(msgspec.Struct):
     name: str
     arguments: str = ""
 
-    def __post_init__(self) -> None:
-        try:
-            decode_json(self.arguments or "{}", Json)
-        except msgspec.DecodeError as error:
-            raise ValueError(f"a tool call's arguments must be a JSON object ({error})") from None
-
 
 class ToolCall(msgspec.Struct):
     """A call in an earlier reply."""
@@ -87,7 +81,10 @@ class ChatMessage(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def _with_arguments(call: FunctionCall) -> Json:
-    return {"name": call.name, "arguments": decode_json(call.arguments or "{}")}
+    try:
+        return {"name": call.name, "arguments": decode_json(call.arguments or "{}", Json)}
+    except msgspec.DecodeError:  # an agent sends such a call back, to ask for a better one
+        return {"name": call.name, "arguments": call.arguments}
 
 
 def without_labels(message: object) -> object:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from typing import Any
 
-import msgspec
-
-from torchbft.inference.chat.messages import FunctionTool, Json
+from torchbft.inference.chat.messages import Json
+from torchbft.inference.chat.syntax import ReplyRules
 from torchbft.inference.chat.template import REASONING_FIELDS, ChatTemplate
 
 
@@ -20,25 +20,26 @@ class ReplyReader:
     Args:
         template: The model's.
         response_template: What ``template`` gives for this request.
-        tools: The functions that may be called.
+        rules: The request's.
         begun: The start of the reply that the prompt has.
 
     Attributes:
         calls: The name of each function that is called, and its arguments as JSON.
+        reasoning_tokens: How many tokens the reasoning has.
     """
 
     def __init__(
         self,
         template: ChatTemplate,
         response_template: Json,
-        tools: Sequence[FunctionTool],
+        rules: ReplyRules,
         begun: str,
     ) -> None:
         from transformers.utils.chat_parsing import ResponseParser
 
-        self._tokenizer, self._names = template.tokenizer, {tool.name for tool in tools}
+        self._tokenizer, self._rules, self.reasoning_tokens = template.tokenizer, rules, 0
         # Arguments that are not JSON get their types from the schema.
-        typed: Any = [x.for_template() for x in tools if template.syntax.call.between is None]
+        typed: Any = [x.for_template() for x in rules.tools if not template.syntax.call.is_json]
         self._parser: Any = ResponseParser(
             response_template, begun, tools=typed, tokenizer=self._tokenizer
         )
@@ -57,6 +58,16 @@ class ReplyReader:
         """The answer so far, without the white space that follows a marker."""
         text = self._answer + (self._tokenizer.decode(self._unread) if self._parser is None else "")
         return text.lstrip()
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the reply has the only call that it may have."""
+        return bool(self.calls) and not self._rules.is_parallel
+
+    @property
+    def lacks_call(self) -> bool:
+        """Whether the reply needs a call, and has none."""
+        return self._rules.must_call and not self.calls
 
     def read(self, tokens: list[int], *, is_last: bool) -> None:
         """Read further tokens, without the end token."""
@@ -77,13 +88,15 @@ class ReplyReader:
                     continue
                 calls = event["value"] if isinstance(event["value"], list) else [event["value"]]
                 self.calls += [self._checked(**call["function"]) for call in calls]
-            elif field in REASONING_FIELDS and (self.reasoning or not self.answer):
+            elif field in REASONING_FIELDS and not self.answer:
                 self._reasoning += text
+                self.reasoning_tokens += len(self._unread)
             else:
                 self._answer += text
             self._unread = []
 
     def _checked(self, name: str, arguments: object) -> tuple[str, str]:
-        if name not in self._names or not isinstance(arguments, dict):
+        if all(name != tool.name for tool in self._rules.tools) or not isinstance(arguments, dict):
             raise ValueError("not a call of an offered function")
-        return name, msgspec.json.encode(arguments).decode()
+        # Neither an infinity nor half of a surrogate pair can be sent.
+        return name, json.dumps(arguments, ensure_ascii=False, allow_nan=False).encode().decode()

@@ -1,20 +1,13 @@
-"""How a model marks its reasoning and its tool calls, and the grammar of a reply in that syntax.
-
-A grammar is in the Lark dialect of llguidance.
-"""
+"""How a model marks its reasoning and its tool calls, and what a request allows of them."""
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from torchbft.inference.chat.messages import FunctionTool, Json
-
-_JSON_STYLE = {"whitespace_flexible": False, "item_separator": ", ?", "key_separator": ": ?"}
-"""With free white space, a small model can fill its whole answer with it."""
 
 
 class Markers(NamedTuple):
@@ -26,20 +19,49 @@ class Markers(NamedTuple):
 
 @dataclass(frozen=True)
 class CallSyntax:
-    """A call is ``before``, the name, ``between``, the arguments as JSON, and ``after``.
+    """A call is ``before``, the name, ``between``, the arguments, and ``after``.
 
     Attributes:
-        between: None if the arguments are not JSON, so that only the name can be constrained.
         repeats: A reply may have several calls.
+        follows_text: It may have text before them.
+        is_json: The arguments are JSON. Otherwise only the name can be constrained.
+        is_known: The response template that ``transformers`` has for the model parses it.
     """
 
     before: str
-    between: str | None = None
+    between: str
     after: str = ""
     repeats: bool = False
+    follows_text: bool = False
+    is_json: bool = True
+    is_known: bool = False
+
+    @property
+    def is_bare(self) -> bool:
+        """Whether a call is a JSON object without any marker, as for Llama 3."""
+        return self.is_json and self.before.startswith("{")
+
+    def field(self, names: Iterable[str]) -> Json:
+        """Return the field of a response template for calls of these functions."""
+        before, between, after = map(re.escape, (self.before, self.between, self.after))
+        # Without a marker, the end of a call looks like the end of any object inside it.
+        following = "" if "<" in self.after else rf"(?=\n?{before}|\Z)" if self.repeats else r"\Z"
+        return {
+            "open_pattern": rf"\s*{before}(?P<name>{'|'.join(map(re.escape, names))}){between}",
+            "close_pattern": after + following,
+            "repeats": True,
+            "content": "json",
+            "transform": {"function": {"name": "{name}", "arguments": "{content}"}},
+        }
 
 
-TAGGED_CALLS = CallSyntax('<tool_call>\n{"name": "', '", "arguments": ', "}\n</tool_call>", True)
+TAGGED_CALLS = CallSyntax(
+    '<tool_call>\n{"name": "',
+    '", "arguments": ',
+    "}\n</tool_call>",
+    repeats=True,
+    follows_text=True,
+)
 """For a model without a syntax of its own. It is the commonest one in training data."""
 
 
@@ -59,23 +81,12 @@ class ReplySyntax:
     answer: str = ""
     filler: str = ""
 
-    def fields(self) -> Json:
-        """Return the fields of a response template, with which ``transformers`` parses a reply."""
-        call, fields = self.call, dict[str, Json]()
-        fields["content"] = {"close_pattern": self.filler} if self.filler else {}
-        if self.reasoning:
-            opening, closing = map(re.escape, self.reasoning)
-            fields["reasoning"] = {"open_pattern": rf"\A\s*{opening}", "close_pattern": closing}
-        before, between, after = map(re.escape, (call.before, call.between or "", call.after))
-        following = rf"\n?{before}|\Z" if call.repeats else r"\Z"
-        fields["tool_calls"] = {
-            "open_pattern": rf"\s*{before}(?P<name>[\w.-]+){between}",
-            "close_pattern": rf"{after}(?={following})",
-            "repeats": True,
-            "content": "json",
-            "transform": {"function": {"name": "{name}", "arguments": "{content}"}},
-        }
-        return fields
+    def reasoning_fields(self) -> Json:
+        """Return the field of a response template for reasoning, which only begins a reply."""
+        if self.reasoning is None:
+            return {}
+        opening, closing = map(re.escape, self.reasoning)
+        return {"reasoning": {"open_pattern": rf"\A\s*{opening}", "close_pattern": closing}}
 
 
 CHANNELS = ReplySyntax(
@@ -102,79 +113,3 @@ class ReplyRules:
     tools: Sequence[FunctionTool] = ()
     must_call: bool = False
     is_parallel: bool = True
-
-
-Split = Callable[[str], list[str | int]]
-"""Splits a marker into text and the ids of special tokens."""
-
-
-def reply_grammar(
-    syntax: ReplySyntax, rules: ReplyRules, split: Split, *, is_reasoning: bool
-) -> str:
-    """Return the grammar of a reply, or nothing if any is allowed.
-
-    Args:
-        syntax: The model's.
-        rules: The request's.
-        split: The tokenizer's.
-        is_reasoning: The prompt has already begun the reasoning.
-    """
-    is_free = rules.schema is None and not rules.must_call
-    if is_free and (not rules.tools or syntax.call.between is None):
-        return ""
-    writer, endings, reasoning = _GrammarWriter(split), [], ""
-    if syntax.reasoning:
-        rest = writer.text_until(syntax.reasoning.closing) + " GAP?"
-        reasoning = (
-            rest if is_reasoning else f"({writer.literal(syntax.reasoning.opening)} {rest})?"
-        )
-    if not rules.must_call:
-        answer = "TEXT?" if rules.schema is None else _json(rules.schema, is_strict=True)
-        endings.append(f"{writer.literal(syntax.answer)} {answer}")
-    if rules.tools:
-        begin = writer.text_until if is_free and not syntax.answer else writer.literal
-        endings.append(f"{begin(syntax.call.before)} {writer.calls(syntax.call, rules)}")
-    return "\n".join([f"start: {reasoning} ({' | '.join(endings)})", *writer.rules])
-
-
-class _GrammarWriter:
-    def __init__(self, split: Split) -> None:
-        self._split, self.rules = split, ["TEXT: /(?s:.+)/", r"GAP: /\n{1,2}/"]
-
-    def literal(self, text: str) -> str:
-        return " ".join(map(_terminal, self._split(text)))
-
-    def text_until(self, marker: str) -> str:
-        """Match any text up to a marker's first piece, and then the marker."""
-        first, *rest = self._split(marker)
-        if isinstance(first, int):  # TEXT matches no special token
-            return f"TEXT? {self.literal(marker)}"
-        line, newline, later = first.partition("\n")
-        name = f"until_{len(self.rules)}"
-        self.rules.append(f"{name}[lazy]: /(?s:.*)/ {_terminal(line)}")
-        return " ".join(
-            [name, *map(_terminal, filter(None, [newline + later])), *map(_terminal, rest)]
-        )
-
-    def calls(self, syntax: CallSyntax, rules: ReplyRules) -> str:
-        """Match the calls, from the name of the first."""
-        if syntax.between is None:
-            names = " | ".join(_terminal(tool.name) for tool in rules.tools)
-            return f"({names}) <[*]>*"
-        between, after = self.literal(syntax.between), self.literal(syntax.after)
-        options = (
-            f"{_terminal(tool.name)} {between} {_json(tool.schema, is_strict=bool(tool.strict))}"
-            for tool in rules.tools
-        )
-        self.rules.append(f"call: ({' | '.join(options)}) {after}")
-        more = f' ("\\n"? {self.literal(syntax.before)} call)*'
-        return "call" + more * (syntax.repeats and rules.is_parallel)
-
-
-def _terminal(piece: str | int) -> str:
-    return f"<[{piece}]>" if isinstance(piece, int) else json.dumps(piece, ensure_ascii=False)
-
-
-def _json(schema: Json, *, is_strict: bool) -> str:
-    options = _JSON_STYLE | {"lenient": not is_strict}
-    return "%json " + json.dumps(schema | {"x-guidance": options})

@@ -7,14 +7,13 @@ from which it learns how the template reads content, and how the model writes a 
 from __future__ import annotations
 
 import inspect
-import json
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from datetime import date
 from functools import cached_property
 from typing import Any
 
+from torchbft.inference.chat import history
 from torchbft.inference.chat.messages import FunctionTool, Json
 from torchbft.inference.chat.syntax import CHANNELS, TAGGED_CALLS, CallSyntax, Markers, ReplySyntax
 from torchbft.pytorch.pretrained import date_options
@@ -26,6 +25,7 @@ REASONING_FIELDS = ("reasoning_content", "thinking", "reasoning")
 _PROBE = "zqprobe"
 _USER = {"role": "user", "content": f"{_PROBE}Question"}
 _TOOL = FunctionTool(f"{_PROBE}Name", "", {"properties": {"key": {"type": "string"}}})
+_ANSWER, _CALLED = f"{_PROBE}Answer", {"name": _TOOL.name, "arguments": {"key": "value"}}
 _CALL = re.compile(rf'(.+?){_TOOL.name}(?:(.*?)\{{\s*"key":\s*"value"\s*\}}(.*))?', re.DOTALL)
 _RESERVED = {"messages", "conversations", "raise_exception", "strftime_now"}
 
@@ -53,20 +53,33 @@ class ChatTemplate:
         self._check_names(messages, tools, options)
         if self.syntax is CHANNELS:
             messages = [x | {"thinking": x.get("reasoning_content")} for x in messages]
+        messages = history.with_one_system_message(messages)
         if self._native_call is None:
-            messages, tools = _with_tools_as_text(messages, tools), ()
+            messages, tools = history.with_tools_as_text(messages, tools), ()
+        else:
+            messages = history.with_turns_that_fit(messages, self._native_call)
         options = options | {"tools": [tool.for_template() for tool in tools] or None}
         options |= date_options(self.tokenizer, day, options["tools"])
-        dropped = self._dropped(messages, options)
-        if dropped == [0] and [x["role"] for x in messages[:2]] == ["system", "user"]:
-            system, user, *rest = messages  # Mistral's lose it after a tool's result
-            messages = [user | {"content": f"{system['content']}\n\n{user['content']}"}, *rest]
-            dropped = self._dropped(messages, options)
-        if dropped:
-            role = messages[dropped[0]]["role"]
+        try:
+            return self._encode_whole(messages, options)
+        except Exception:  # Gemma's rejects a system message, and Mistral's can lose it
+            if (shorter := history.without_system_message(messages)) is None:
+                raise
+        return self._encode_whole(shorter, options)
+
+    def _encode_whole(self, messages: list[Json], options: Json) -> list[int]:
+        marks = {
+            number: {"content": f"{message['content']}{_PROBE}{number}q"}
+            for number, message in enumerate(messages)
+            if message["content"]
+        }
+        marked = [message | marks.get(number, {}) for number, message in enumerate(messages)]
+        shown = re.findall(rf"{_PROBE}(\d{{1,9}})q", self._apply(marked, **options))
+        if dropped := marks.keys() - map(int, shown):
+            role = messages[min(dropped)]["role"]
             raise ValueError(f"the chat template would drop a message with the role {role!r}")
-        options |= {"tokenize": True, "return_dict": False, "sanitize_control_tokens": True}
-        return [*self._apply(messages, **options, tokenizer_kwargs={"verbose": False})]
+        tokenize = {"tokenize": True, "return_dict": False, "tokenizer_kwargs": {"verbose": False}}
+        return [*self._apply(messages, **options, **tokenize, sanitize_control_tokens=True)]
 
     def reads(self, variable: str) -> bool:
         """Return whether the template mentions something."""
@@ -87,17 +100,23 @@ class ChatTemplate:
         reasoning = known[0] if known and self.tokenizer.response_template else next(used, None)
         return ReplySyntax(reasoning, self._native_call or TAGGED_CALLS)
 
-    def response_template(self, *, has_tools: bool) -> Json | None:
-        """Return what ``transformers`` needs to parse a reply, or None if that is plain text."""
-        syntax, fields = self.syntax, self.syntax.fields()
-        if syntax is not CHANNELS and self._known_fields:
-            own_calls = {} if self._parses_calls and self._native_call else {"tool_calls"}
-            fields = self._known_fields | {name: fields[name] for name in own_calls}
-        fields = {
-            name: field for name, field in fields.items() if has_tools or name != "tool_calls"
-        }
-        is_plain = not (has_tools or syntax.reasoning or self.tokenizer.response_template)
-        return None if is_plain else {"start_anchor": _PROBE, "fields": fields}
+    def response_template(self, names: Sequence[str]) -> Json | None:
+        """Return how ``transformers`` parses a reply that may call these functions, if it must."""
+        syntax, is_declared = self.syntax, bool(self.tokenizer.response_template)
+        fields: Json = {"content": {"close_pattern": syntax.filler} if syntax.filler else {}}
+        if self._known_fields and syntax is not CHANNELS:
+            replaced = (
+                "tool_calls",
+                *(REASONING_FIELDS if syntax.reasoning or not is_declared else ()),
+            )
+            fields = {name: x for name, x in self._known_fields.items() if name not in replaced}
+        fields |= syntax.reasoning_fields()
+        if names:
+            is_known = syntax.call.is_known
+            fields["tool_calls"] = (
+                self._known_fields["tool_calls"] if is_known else syntax.call.field(names)
+            )
+        return _with_anchor(fields) if names or syntax.reasoning or is_declared else None
 
     @cached_property
     def _known_fields(self) -> Json:
@@ -111,9 +130,14 @@ class ChatTemplate:
         fits = self.tokenizer.response_template or any(x in self._probe([_USER]) for x in anchors)
         return dict(known["fields"]) if fits else {}
 
-    @property
-    def _parses_calls(self) -> bool:
-        return "tool_calls" in self._known_fields
+    def _parses(self, call: str) -> bool:
+        """Return whether the known fields give back the probe's call."""
+        try:
+            template = _with_anchor({"tool_calls": self._known_fields["tool_calls"]})
+            (found,) = self.tokenizer.parse_response(call, template, prefix="")["tool_calls"]
+            return bool(found["function"] == _CALLED)
+        except Exception:  # noqa: BLE001 - each kind of field has its own parser
+            return False
 
     @cached_property
     def _reads_parts(self) -> bool:
@@ -130,40 +154,37 @@ class ChatTemplate:
             return None
         if self.reads(CHANNELS.answer):
             return CHANNELS.call
-        call = {"name": _TOOL.name, "arguments": {"key": "value"}}
-        calls = [{"id": "call00000", "type": "function", "function": call}]
-        plain, once, twice = (
+        calls = [{"id": "call00000", "type": "function", "function": _CALLED}]
+        plain, once, twice, beside = (
             self._probe([_USER, {"role": "assistant"} | reply], add_generation_prompt=False)
             for reply in (
-                {"content": f"{_PROBE}Answer"},
+                {"content": _ANSWER},
                 {"content": "", "tool_calls": calls},
                 {"content": "", "tool_calls": calls * 2},
+                {"content": _ANSWER, "tool_calls": calls},
             )
         )
-        head, _, tail = plain.partition(f"{_PROBE}Answer")
+        head, _, tail = plain.partition(_ANSWER)
         if not (head and once.startswith(head := head.rstrip())):
             return None
         reply = once.removeprefix(head).removesuffix(tail).strip()
         if not (parts := _CALL.match(reply)):
             return None
-        is_json = parts[2] is not None and reply.count(_TOOL.name) == 1
-        if not (is_json or self._parses_calls):
-            return None
-        syntax = CallSyntax(parts[1], parts[2], parts[3]) if is_json else CallSyntax(parts[1])
-        return replace(
-            syntax, repeats=bool(re.search(rf"{re.escape(reply)}\s*{re.escape(reply)}", twice))
+        is_json, is_known = (
+            parts[2] is not None and reply.count(_TOOL.name) == 1,
+            self._parses(reply),
         )
-
-    def _dropped(self, messages: list[Json], options: Json) -> list[int]:
-        """Return the messages whose text is not shown. That beside a call need not be."""
-        marks = {
-            number: {"content": f"{message['content']}{_PROBE}{number}q"}
-            for number, message in enumerate(messages)
-            if message["content"] and "tool_calls" not in message
-        }
-        marked = [message | marks.get(number, {}) for number, message in enumerate(messages)]
-        shown = re.findall(rf"{_PROBE}(\d{{1,9}})q", self._apply(marked, **options))
-        return sorted(marks.keys() - map(int, shown))
+        if not (is_json or is_known):
+            return None
+        return CallSyntax(
+            parts[1],
+            parts[2] if is_json else reply.partition(_TOOL.name)[2][0],
+            parts[3] if is_json else "",
+            repeats=bool(re.search(rf"{re.escape(reply)}\s*{re.escape(reply)}", twice)),
+            follows_text=_ANSWER in beside and reply in beside,
+            is_json=is_json,
+            is_known=is_known,
+        )
 
     def _probe(self, messages: list[Json], **options: Any) -> str:
         try:
@@ -192,39 +213,14 @@ class ChatTemplate:
                 )
 
 
+def _with_anchor(fields: Json) -> Json:
+    """The parser needs an anchor, but gets no prompt in which to find it."""
+    return {"start_anchor": _PROBE, "fields": fields}
+
+
 def _keys(value: object) -> Iterator[str]:
     if isinstance(value, dict):
         yield from value
         value = [*value.values()]
     for item in value if isinstance(value, list) else ():
         yield from _keys(item)
-
-
-def _with_tools_as_text(messages: list[Json], tools: Sequence[FunctionTool]) -> list[Json]:
-    """Write the tools, their calls and their results for a template that knows none of them."""
-    written: list[Json] = []
-    follows_result = False
-    for message in messages:
-        calls = [_call_text(**call["function"]) for call in message.get("tool_calls", ())]
-        role, text = message["role"], "\n".join(filter(None, [message["content"], *calls]))
-        if role == "tool":
-            role, text = "user", f"<tool_response>\n{text}\n</tool_response>"
-        if follows_result and role == "user":  # many templates need the roles to take turns
-            text = f"{written.pop()['content']}\n{text}"
-        others = {name: value for name, value in message.items() if not name.startswith("tool_")}
-        written.append(others | {"role": role, "content": text})
-        follows_result = message["role"] == "tool"
-    if tools:
-        listed = "\n".join(
-            json.dumps(x.for_template()["function"], ensure_ascii=False) for x in tools
-        )
-        usage = _call_text("NAME", {})
-        written[0]["content"] = (
-            f"Tools:\n{listed}\nTo use one, write:\n{usage}\n\n{written[0]['content']}"
-        )
-    return written
-
-
-def _call_text(name: str, arguments: Json) -> str:
-    call, text = TAGGED_CALLS, json.dumps(arguments, ensure_ascii=False)
-    return f"{call.before}{name}{call.between}{text}{call.after}"

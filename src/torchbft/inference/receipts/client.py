@@ -30,6 +30,12 @@ from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.wording import plural
 
 _CLIENT_OPTIONS = ("extra_body", "extra_headers", "extra_query", "timeout")
+_PAYLOADS = {
+    "chat.completion": "choices",
+    "text_completion": "choices",
+    "response": "output",
+    "list": "data",
+}
 _DISTRUST = "do not rely on this answer"
 
 
@@ -113,11 +119,16 @@ def _check(run: RunSpec, body: Json, response: Json, model: str) -> VerifiedAnsw
     if model not in ("", receipt.model.digest, receipt.model.weights, receipt.model.root):
         what = f"the receipt is for the model {receipt.model.digest}, not {model[:80]}"
         raise ReceiptError(what, code="receipt-model", hint=_DISTRUST)
+    # One body can be a request for embeddings and for a response, and rank 0 picks the kind.
+    for name in {*_PAYLOADS.values(), "output_text"} - {_PAYLOADS[receipt.kind]}:
+        if response.get(name) is not None:
+            what = f"the response has {name}, which its receipt does not cover"
+            raise ReceiptError(what, code="receipt-output", hint=_DISTRUST)
     output, usage = output_of(response), response.get("usage") or receipt.usage
     for name, found, signed in (
         ("object", response["object"], receipt.kind),
         ("model", short_name(response["model"]), receipt.model.name),
-        ("usage", {key: x for key, x in usage.items() if x is not None}, receipt.usage),
+        ("usage", canonical(usage), canonical(receipt.usage)),
         ("output", digest_of("output", output), receipt.output),
     ):
         if found != signed:

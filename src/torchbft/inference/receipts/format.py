@@ -90,7 +90,7 @@ class Receipt(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     nonce: str
     date: str
     output: Hex32
-    usage: dict[str, int]
+    usage: dict[str, int | dict[str, int]]
     tokens: list[list[int]]
     ties: list[list[int]]
     signatures: dict[str, Hex64]

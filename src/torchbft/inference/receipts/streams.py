@@ -5,20 +5,11 @@ A client acts on the pieces, so a stream that clients could read in different wa
 
 from __future__ import annotations
 
-from collections import defaultdict
-from typing import Any
-
 from torchbft.inference.receipts.format import Json, without_empty
+from torchbft.inference.response_events import event, item_events
 
 _CHAT = "chat.completion"
 _CHUNK_KINDS = {"chat.completion.chunk": _CHAT, "text_completion": "text_completion"}
-_DELTAS = {
-    "message": "output_text",
-    "reasoning": "reasoning_text",
-    "function_call": "function_call_arguments",
-}
-"""By the type of an item of the Responses API, the name of the events that carry its text."""
-_BEGUN = {"status": "in_progress", "content": None, "arguments": None}
 
 
 def join_stream(pieces: list[Json]) -> Json:
@@ -27,38 +18,32 @@ def join_stream(pieces: list[Json]) -> Json:
 
 
 def _join_events(events: list[Json]) -> Json:
-    """Return the last event's response, if the earlier events say nothing else."""
-    *earlier, last = events
-    response: Json = last["response"]
-    items, texts = dict(enumerate(response["output"])), defaultdict[int, str](str)
-    if last["type"] != f"response.{response['status']}":
-        raise ValueError("the last event is not that of the response's status")
-    for event in earlier:
-        kind = event["type"].removeprefix("response.")
-        if kind in ("created", "in_progress") and not event["response"]["output"]:
-            continue
-        item = items[index := event["output_index"]]
-        part = (item.get("content") or [{}])[0]
-        name, text = _DELTAS[item["type"]], _text_of(item)
-        if kind == f"{name}.delta":
-            texts[index] += event["delta"]
-            continue
-        found, expected = {
-            "output_item.added": (event.get("item"), item | _BEGUN),
-            "content_part.added": (event.get("part"), part | {"text": ""}),
-            f"{name}.done": (event.get("text") or event.get("arguments"), text),
-            "content_part.done": (event.get("part"), part),
-            "output_item.done": (event.get("item"), item),
-        }[kind]
-        if without_empty(found) != without_empty(expected):
-            raise ValueError(f"an event {kind} differs from the response")
-    if any(texts[index] != _text_of(item) for index, item in items.items()):
-        raise ValueError("the deltas differ from the response")
+    """Return the last event's response, if the stream is the one that follows from it."""
+    response: Json = events[-1]["response"]
+    if response["object"] != "response":
+        raise ValueError("events must carry a response")
+    head = events[0]["response"] | {"output": []}
+    expected = [event(kind, response=head) for kind in ("created", "in_progress")]
+    for index, item in enumerate(response["output"]):
+        opening, delta, closing = item_events(index, item)
+        expected += [*opening, delta, *closing]
+    expected.append(event(response["status"], response=response))
+    if without_empty(_with_whole_deltas(events)) != without_empty(expected):
+        raise ValueError("the events differ from their response")
     return response
 
 
-def _text_of(item: Json) -> Any:
-    return item["arguments"] if item["type"] == "function_call" else item["content"][0]["text"]
+def _with_whole_deltas(events: list[Json]) -> list[Json]:
+    """Join consecutive deltas, and remove the sequence numbers."""
+    joined: list[Json] = []
+    for number, found in enumerate(events):
+        if found["sequence_number"] != number:
+            raise ValueError("the events are not numbered in order")
+        own = found | {"sequence_number": None}
+        if joined and own.get("delta") and own | {"delta": ""} == joined[-1] | {"delta": ""}:
+            own["delta"] = joined.pop()["delta"] + own["delta"]
+        joined.append(own)
+    return joined
 
 
 def _join_chunks(chunks: list[Json]) -> Json:

@@ -254,6 +254,18 @@ def tokenizer_settings(given: Any) -> dict[str, str]:
     return {f"tokenizer: {name}": _text(value) for name, value in settings.items()}
 
 
+def has_other_template(part: ModelConfig, signed: Entries) -> bool:
+    """Return whether a directory's stored chat templates are not the signed ones."""
+    name, files = "tokenizer: chat_template", part.companions.items()
+    found = {
+        Path(x).stem: data.decode(errors="replace") for x, data in files if x.endswith(".jinja")
+    }
+    templates = {"default" if x == "chat_template" else x: text for x, text in found.items()}
+    own = _text(templates["default"] if [*templates] == ["default"] else templates or None)
+    is_compared = "tokenizer_config.json" in part.companions and not configuration.is_accepted(name)
+    return is_compared and dict(signed).get(configuration.hash_name(name), own) != own
+
+
 def tokenizer_header(signed: Entries) -> dict[str, str]:
     """Return what an export's header records of a signed configuration."""
     values, names = dict(signed), (f"tokenizer: {name}" for name in _TOKENIZER_SETTINGS)

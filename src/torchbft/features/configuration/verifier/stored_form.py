@@ -18,7 +18,7 @@ from torchbft.features.configuration.verifier.tensor_keys import unchecked_keys
 from torchbft.primitives.configuration import ACCEPT_HINT
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.protocols.round.ledger.state import LedgerState, extension
-from torchbft.pytorch.export.configuration import SettingsCheck, check_settings
+from torchbft.pytorch.export.configuration import SettingsCheck, check_settings, has_other_template
 from torchbft.pytorch.export.model_config import (
     BASE_SETTING,
     MODEL_CONFIG,
@@ -81,10 +81,10 @@ def check_form(folder: Path, state: LedgerState, layout: StateLayout | None) -> 
     constants = {k: x.clone() for k, x in load_constants(folder).items()} if has_constants else {}
     flags = state.genesis.format
     forms = extension(state, ExportForms)
-    place = str(folder / MODEL_CONFIG)
+    place, signed = str(folder / MODEL_CONFIG), signed_configuration(state) or ()
     try:
         own = export_form(config, constants, flags)
-        settings = check_settings(config, signed_configuration(state) or (), flags)
+        settings = check_settings(config, signed, flags)
         keys = []
         if layout and own.tensors not in forms.tensors:
             keys = unchecked_keys(config, constants, layout)
@@ -106,6 +106,8 @@ def check_form(folder: Path, state: LedgerState, layout: StateLayout | None) -> 
         why = "no member has signed this config and its constants"
     elif settings.unknown and not all(agreed):
         why = f"the signed model has no {settings.unknown[0]!r:.200}"
+    elif not agreed.files and any(has_other_template(x, signed) for _, x in all_parts(config)):
+        why = "the other members have signed another chat template"
     elif keys and forms.tensors:
         why = f"the other members have signed other tensors than its {keys[0]!r:.200}"
     unchecked = [*_unchecked(config, agreed, settings, keys)]
@@ -116,7 +118,7 @@ def check_form(folder: Path, state: LedgerState, layout: StateLayout | None) -> 
         constants,
         unchecked=[*dict.fromkeys(unchecked)],
         why_unsigned=why,
-        has_signed_settings=bool(signed_configuration(state)) and not (settings.missing or why),
+        has_signed_settings=bool(signed) and not (settings.missing or why),
         agreed=agreed,
         # A member that came after the run's end has had no chance to sign its own.
         is_edited=not is_declared and _has_declared(folder, state),
