@@ -1,14 +1,16 @@
 """Members with quadratic losses whose minima oppose each other, so their updates never agree."""
 
+import numpy as np
 import pytest
 import torch
 
 from torchbft import robust
+from torchbft.node.telemetry.faults import RECENT, USUALLY
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.outer import OuterSGD
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.step.reversal import ReversalWatch
+from torchbft.tensors.step.reversal import ReversalWatch, RoundSample
 from torchbft.tensors.update import Update
 
 ROUNDS = 10
@@ -56,3 +58,15 @@ def test_the_finding_ends_once_the_sign_is_fixed():
 
 def test_a_change_of_pace_is_no_reversal():
     assert not any(named(lambda number: 3 if number >= 5 else 1))
+
+
+@pytest.mark.parametrize("size", [3, 9])
+def test_noise_around_a_small_models_minimum_names_nobody_for_long(size):
+    draws, watch, found = np.random.default_rng(0), ReversalWatch(), []
+    model = draws.standard_normal(size)
+    for _ in range(400):
+        updates = {f"p{i}": 0.3 * model + 0.01 * draws.standard_normal(size) for i in range(4)}
+        found.append({x.member for x in watch.observe(RoundSample(("w",), model, updates, 1))})
+        model = model - np.median([*updates.values()], axis=0)
+    windows = (found[start : start + RECENT] for start in range(len(found)))
+    assert max(sum(x in names for names in window) for window in windows for x in updates) < USUALLY

@@ -34,6 +34,9 @@ others is above TURN."""
 RECOVERED = 0.6
 """After a turn, a member is reported until its response reaches this share of the others'. Fixing a
 wrong sign is a turn too, and this ends that report."""
+MEMORY = 20
+"""Near a minimum, the cosines of a small model are noise. So nobody is named while more than f
+members have, within so many rounds, had a negative cosine where most had a positive one."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -70,6 +73,7 @@ class ReversalWatch:
         self._last: RoundSample | None = None
         self._responses: defaultdict[str, deque[float]] = defaultdict(lambda: deque(maxlen=ROUNDS))
         self._turned: set[str] = set()
+        self._odd: deque[set[str]] = deque(maxlen=MEMORY)
 
     def observe(self, sample: RoundSample | None) -> tuple[Symptom, ...]:
         """Return the members that look reversed after a round."""
@@ -89,6 +93,11 @@ class ReversalWatch:
             with_own_last[name] = _cosine(new_S, old_S)
             self._responses[name].append(_cosine(new_S - old_S, move_S))
         responses = {name: statistics.median(self._responses[name]) for name in names}
+        latest = {name: self._responses[name][-1] for name in names}
+        self._odd.append(_odd_ones(with_own_last) | _odd_ones(latest))
+        if len(set().union(*self._odd)) > max(sample.f, 1):
+            self._turned.clear()
+            return ()
         found = []
         for name in names:
             usual = _low_among_others(responses, name, sample.f)
@@ -109,6 +118,11 @@ class ReversalWatch:
 def _cosine(one_S: Array, other_S: Array) -> float:
     norms = float(np.linalg.norm(one_S) * np.linalg.norm(other_S))
     return float(one_S @ other_S) / norms if 0 < norms < np.inf else 0.0
+
+
+def _odd_ones(cosines: Mapping[str, float]) -> set[str]:
+    is_usually_positive = statistics.median(cosines.values()) > CLEAR
+    return {name for name, cosine in cosines.items() if is_usually_positive and cosine < -CLEAR}
 
 
 def _low_among_others(values: Mapping[str, float], name: str, f: int) -> float:
