@@ -150,9 +150,15 @@ def extra_bytes(script, run):
     [
         pytest.param(loop, COMPACT, False, id="loop, compact"),
         pytest.param(fsdp2, COMPACT, True, id="FSDP2, compact, overlap"),
-        pytest.param(partial(loop, discards=False), TWO_BITS, False, id="kept gradients, two bits"),
+        pytest.param(
+            partial(loop, discards=False),
+            TWO_BITS,
+            False,
+            id="kept gradients, two bits",
+            marks=pytest.mark.release,
+        ),
         pytest.param(trainer, TWO_BITS, True, id="Trainer, two bits, overlap"),
-        pytest.param(loop, MASK, False, id="loop, mask"),
+        pytest.param(loop, MASK, False, id="loop, mask", marks=pytest.mark.release),
         pytest.param(with_lightning, MASK, True, id="Lightning, mask, overlap"),
     ],
 )

@@ -21,6 +21,7 @@ from checks import raises
 from device_tasks import CPU, DATA, Classify, loss_of, small_model, small_run
 from judging_node import JudgingNode
 from sharded_models import check_generate, check_shards_from_files
+from thinning import further
 from torchbft.calibration import device as trial
 from torchbft.cli.main import main
 from torchbft.features.audit.bench import SoloMember
@@ -327,7 +328,13 @@ def test_doctor_passes_the_gpu(capsys):
 
 @pytest.mark.parametrize(
     "check",
-    ["codec float32", "planned run with compact", "repeat", "restart", "gradients in float32"],
+    [
+        "codec float32",
+        further("planned run with compact"),
+        "repeat",
+        "restart",
+        "gradients in float32",
+    ],
 )
 def test_each_check_finds_a_broken_kernel(check, monkeypatch):
     correct, noise = stand_in_kernels.run_on_cpu, torch.Generator().manual_seed(0)

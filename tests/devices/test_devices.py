@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from stand_in_gpu import needs_stand_in
+from thinning import further
 
 
 @pytest.mark.slow
@@ -23,7 +24,8 @@ def test_rules_attacks_training_and_collectives_run_on_an_accelerator() -> None:
 @pytest.mark.slow
 @needs_stand_in
 @pytest.mark.parametrize("name", ["on_stand_in.py", "memory_on_stand_in.py"])
-def test_cudas_own_code_runs_on_the_stand_in(stand_in, name) -> None:
+@pytest.mark.parametrize("cases", ["usual", further("further")])  # the subprocess selects them
+def test_cudas_own_code_runs_on_the_stand_in(stand_in, name, cases) -> None:
     command = [sys.executable, "-m", "pytest", Path(__file__).with_name(name)]
     env = os.environ | stand_in
     done = subprocess.run(command, capture_output=True, text=True, check=False, env=env)

@@ -97,7 +97,7 @@ def test_verified_serving(tmp_path, stand_in):
         serve = f"{serve.strip().replace(name_of_model, str(model))} --port {port}"
         servers = [hosts.start(name, serve) for name in "abcd"]
         servers[0].wait_for("ready with 4 of 4 ranks")
-        client = blocks(page, "python")[0].replace(name_of_model, "tiny").replace("8000", str(port))
+        client = blocks(page, "python")[1].replace(name_of_model, "tiny").replace("8000", str(port))
         (tmp_path / "a" / "client.py").write_text(client)
         hosts.run("a", f"python client.py\n{verify}")
     assert json.loads((tmp_path / "a" / "answer.json").read_text())["response"]["choices"]

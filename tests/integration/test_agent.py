@@ -5,6 +5,7 @@ import pydantic
 import pytest
 from serving_ranks import SECONDS, servers
 
+from hosts import blocks
 from torchbft import verify_receipt
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
@@ -30,6 +31,9 @@ def test_an_agent_and_the_clients_helpers_work_with_a_pretrained_model(tmp_path)
     with servers(tmp_path) as group:
         group.start("0", MODEL, "--redundancy", 3, "--timeout", 120)
         printed = group.printed("0")
+        example = blocks("docs/guides/serving.md", "python")[0]
+        exec(example.replace("http://127.0.0.1:8000/v1", printed["base_url"]), shown := {})
+        assert "Paris" in shown["reply"].choices[0].message.parsed.city
         provider = OpenAIProvider(base_url=printed["base_url"], api_key="none")
         agent = Agent(
             OpenAIChatModel(MODEL, provider=provider), output_type=ToolOutput(report_capital)

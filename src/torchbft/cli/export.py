@@ -168,21 +168,30 @@ def export(
     text = f"wrote {weights}: {subject} after round {last}, signed root {root}"
     if own_tensors:
         text = f"wrote {weights}: a tuned model, which is NOT SIGNED. It began as root {root}"
-    shown = targets if directories or not config.files else {}
-    # sentence-transformers finds no adapter in a subdirectory.
-    if "modules.json" in config.companions and "transformers" in {
-        x.library for x in shown.values()
-    }:
-        text, shown = text + f"\nload it with SentenceTransformer({str(out)!r})", {}
-    for path, part in shown.items():
-        usage = _LOAD_WITH["dcp" if is_dcp else part.library]
-        what = "it" if path == weights else f"its part {path.parent.name!r}"
-        text += f"\nload {what} with {usage.format(weights=str(path), folder=str(path.parent))}"
-        if len(targets) > 1 and models[path].names.isdisjoint(checkpoint.state.layout.slices):
-            text += " (frozen in this run)"
+    trained = {p for p, x in models.items() if not x.names.isdisjoint(layout.slices)}
+    if directories or not config.files:
+        text += "".join(f"\n{line}" for line in _load_hints(targets, trained, is_dcp=is_dcp))
     for other in () if average else checkpoint.state.averages:
         text += f"\nfor the run's moving average of the weights, add --average {other}"
     print_result(result, as_json=as_json, text=text)
+
+
+def _load_hints(
+    targets: dict[Path, ModelConfig], trained: set[Path], *, is_dcp: bool
+) -> Iterator[str]:
+    """Yield how to load each directory."""
+    weights, config = next(iter(targets.items()))
+    # sentence-transformers finds no adapter in a subdirectory.
+    if "modules.json" in config.companions and any(
+        x.library == "transformers" for x in targets.values()
+    ):
+        yield f"load it with SentenceTransformer({str(weights.parent)!r})"
+        return
+    for path, part in targets.items():
+        usage = _LOAD_WITH["dcp" if is_dcp else part.library]
+        what = "it" if path == weights else f"its part {path.parent.name!r}"
+        note = " (frozen in this run)" if len(targets) > 1 and path not in trained else ""
+        yield f"load {what} with {usage.format(weights=str(path), folder=str(path.parent))}{note}"
 
 
 def _contents(config: ModelConfig) -> dict[str, bytes]:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
-from types import MappingProxyType
+from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
 import torch
@@ -38,7 +38,12 @@ from torchbft.inference.sentence_modules import (
     SentenceModules,
     read_modules,
 )
-from torchbft.inference.tensor_parallel.kv_cache import NAMES, cache_argument
+from torchbft.inference.tensor_parallel.kv_cache import (
+    NAMES,
+    cache_argument,
+    can_share_cache,
+    new_cache,
+)
 from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.task import load_task
@@ -53,7 +58,11 @@ Fewer texts may be longer, up to the same cost and ``MAX_PASS_TOKENS`` each.
 """
 
 MAX_PASS_TOKENS = 4096
-"""Tokens per tensor-parallel pass. In MiniLM, a rank keeps 200 kB of partial sums per token."""
+"""The most tokens in one pass."""
+
+PASS_VALUES = MAX_PASS_TOKENS * 384 * 6
+"""Tokens times width times layers of a pass that embeds. Until it is checked, a rank of tensor
+parallelism keeps about 100 bytes for each, so a model larger than MiniLM takes fewer tokens."""
 
 LEAD_IN_TOKENS = 4
 """Tokens of a prompt that are decoded with its continuation, which may begin with a space."""
@@ -147,7 +156,35 @@ class TextEncoder:
         if hasattr(self.model, "lm_head") or hasattr(self.model, "generate"):
             options |= {"output_hidden_states": True, **_last_logits_only(self.model)}
         tokens = tokens.to(getattr(self.model, "device", "cpu"))
-        return embed_in_parts(partial(model, **options), tokens, self.head)
+        compute, most = partial(model, **options), self._pass_tokens
+        if tokens.shape[2] > most and self._reads_in_slices:
+            compute = partial(self._read_in_slices, compute, most)
+        return embed_in_parts(compute, tokens, self.head, most)
+
+    @property
+    def _pass_tokens(self) -> int:
+        config = getattr(self.model.config, "text_config", None) or self.model.config
+        size: int = getattr(config, "hidden_size", 1) * getattr(config, "num_hidden_layers", 1)
+        return min(MAX_PASS_TOKENS, max(MAX_TEXT_TOKENS, PASS_VALUES // size))
+
+    @property
+    def _reads_in_slices(self) -> bool:
+        """Whether no token attends to a later one."""
+        is_causal = hasattr(self.model, "generate") and getattr(
+            self.model.config, "is_causal", True
+        )
+        return is_causal and can_share_cache(self.model)
+
+    def _read_in_slices(
+        self, model: Callable[..., Any], size: int, input_ids: Tensor, attention_mask: Tensor
+    ) -> Any:
+        cache = {cache_argument(self.model): new_cache(self.model), "use_cache": True}
+        hidden = []
+        for end in range(size, input_ids.shape[1] + size, size):
+            inputs = {"input_ids": input_ids[:, end - size : end]}
+            output = model(**inputs, attention_mask=attention_mask[:, :end], **cache)
+            hidden.append(output.hidden_states[-1])
+        return SimpleNamespace(last_hidden_state=torch.cat(hidden, 1))
 
     def _encode(self, texts: Texts) -> tuple[Tensor, Tensor]:
         options = {"truncation": True, "max_length": self.max_tokens + 1}  # enough to notice it
@@ -178,10 +215,13 @@ def joined_tokens(parts: Sequence[Tensor]) -> Tensor:
 
 
 def embed_in_parts(
-    model: Callable[..., Any], tokens: Tensor, head: EmbeddingHead = NORMALIZED_MEAN
+    model: Callable[..., Any],
+    tokens: Tensor,
+    head: EmbeddingHead = NORMALIZED_MEAN,
+    most: int = MAX_PASS_TOKENS,
 ) -> Tensor:
-    """Like ``embed``, with at most ``MAX_PASS_TOKENS`` tokens, or else one text, per pass."""
-    texts = max(1, MAX_PASS_TOKENS // tokens.shape[2])
+    """Like ``embed``, with at ``most`` so many tokens, or else one text, per pass."""
+    texts = max(1, most // tokens.shape[2])
     return torch.cat([embed(model, part, head) for part in torch.split(tokens, texts, 1)])
 
 

@@ -20,7 +20,7 @@ from receipt_ranks import serving
 from torchbft.inference import checkpoint, decoding, token_scores
 from torchbft.inference.checkpoint import find_model
 from torchbft.inference.decoding import Continuation, Decoding
-from torchbft.inference.models import LanguageModel, Served
+from torchbft.inference.models import LanguageModel, Served, TextEncoder
 from torchbft.inference.startup_check import check_served, describe_served
 from torchbft.inference.tensor_parallel import kv_cache
 from torchbft.primitives.errors import ConfigError, PreconditionError
@@ -248,6 +248,23 @@ def test_a_receipt_for_bfloat16_weights_has_the_tolerance_of_float32(kind, extra
         assert server.served.model(IDS).logits.dtype == torch.bfloat16
     assert (answer.receipt["dtype"], answer.receipt["tolerance"]) == ("bfloat16", 0.002)
     assert len(answer.receipt["ties"][0]) <= 2
+
+
+@pytest.mark.parametrize("side", ["left", "right"])
+@pytest.mark.parametrize("kind", ["llama", "gemma3_text", "gpt2"])
+def test_a_large_decoder_embeds_long_texts_in_bounded_passes(kind, side, tmp_path, monkeypatch):
+    save(kind, tmp_path)
+    served, sizes = start(tmp_path), []
+    served.encoder.tokenizer.padding_side = side
+    tokens = served.encoder.tokens(["a" * 5, "many more tokens than one pass takes"])
+    expected = served.encoder.embed(served.model, tokens)
+    monkeypatch.setattr(TextEncoder, "_pass_tokens", 16)
+    parallel = torchbft.parallelize(served.model, 4)
+    parallel.register_forward_pre_hook(
+        lambda *call: sizes.append(call[2]["input_ids"].numel()), with_kwargs=True
+    )
+    torch.testing.assert_close(served.encoder.embed(parallel, tokens), expected, atol=1e-4, rtol=0)
+    assert max(sizes) == 16
 
 
 def test_a_model_with_a_recurrent_state_generates_in_parallel(tmp_path) -> None:
