@@ -192,6 +192,13 @@ def test_calls_that_are_not_json_follow_the_tool_choice():
         tagged.choices[0].check_complete(offering_with("smollm2").served.generator)
 
 
+def test_channels_in_an_unknown_form_keep_their_markers():
+    offering, final = offering_with("gptoss"), "<|channel|>final<|message|>4"
+    odd = ANALYSIS.replace("analysis", "notes") + final
+    assert read(offering, job_for(offering), final) == ("", "4", [])
+    assert read(offering, job_for(offering), odd) == ("", odd, [])
+
+
 def test_only_the_start_of_a_reply_is_reasoning():
     offering, answer = offering_with("qwen3", "qwen3"), "The tags are <think> and </think>."
     for before, reasoning in ("<think>Hm</think>", "Hm"), ("", ""):

@@ -73,19 +73,19 @@ class ReplySyntax:
         reasoning: Its markers, if the model reasons.
         call: That of a tool call.
         answer: What precedes the answer.
-        filler: A pattern for what lies between the parts, and belongs to none.
     """
 
     reasoning: Markers | None = None
     call: CallSyntax = TAGGED_CALLS
     answer: str = ""
-    filler: str = ""
 
     def reasoning_fields(self) -> Json:
         """Return the field of a response template for reasoning, which only begins a reply."""
         if self.reasoning is None:
             return {}
         opening, closing = map(re.escape, self.reasoning)
+        if self.answer:  # in a reply of any other form, the markers stay visible
+            closing += f"(?:{re.escape(self.answer)}|(?={re.escape(self.call.before)}))"
         return {"reasoning": {"open_pattern": rf"\A\s*{opening}", "close_pattern": closing}}
 
 
@@ -93,7 +93,6 @@ CHANNELS = ReplySyntax(
     Markers("<|channel|>analysis<|message|>", "<|end|><|start|>assistant"),
     CallSyntax("<|channel|>commentary to=functions.", " <|constrain|>json<|message|>"),
     "<|channel|>final<|message|>",
-    r"(<\|channel\|>(final|commentary))?<\|message\|>|<\|end\|>|<\|start\|>assistant",
 )
 """The Harmony format of gpt-oss."""
 

@@ -103,7 +103,9 @@ class ChatTemplate:
     def response_template(self, names: Sequence[str]) -> Json | None:
         """Return how ``transformers`` parses a reply that may call these functions, if it must."""
         syntax, is_declared = self.syntax, bool(self.tokenizer.response_template)
-        fields: Json = {"content": {"close_pattern": syntax.filler} if syntax.filler else {}}
+        fields: Json = {"content": {}}
+        if syntax.answer:
+            fields["content"]["close_pattern"] = rf"\A{re.escape(syntax.answer)}"
         if self._known_fields and syntax is not CHANNELS:
             replaced = (
                 "tool_calls",
