@@ -131,6 +131,8 @@ class Choice:
         is_last = is_end or len(row.tokens) >= row.limit
         if self.reader:  # stop strings apply to the answer, where special tokens are spelled out
             self.reader.read([] if is_end else [token], is_last=is_last)
+            if is_end:
+                self.reader.end_with(decode(row.tokens[:-1], special=True))
             forms = self.reader.answer, ""
         else:
             text = decode(row.tokens[:-1] if is_end else row.tokens)

@@ -197,6 +197,8 @@ def test_channels_in_an_unknown_form_keep_their_markers():
     odd = ANALYSIS.replace("analysis", "notes") + final
     assert read(offering, job_for(offering), final) == ("", "4", [])
     assert read(offering, job_for(offering), odd) == ("", odd, [])
+    unclosed = ANALYSIS.removesuffix("assistant") + final
+    assert read(offering, job_for(offering), unclosed)[1] == unclosed
 
 
 def test_only_the_start_of_a_reply_is_reasoning():

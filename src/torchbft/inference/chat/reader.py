@@ -43,6 +43,7 @@ class ReplyReader:
         self._parser: Any = ResponseParser(
             response_template, begun, tools=typed, tokenizer=self._tokenizer
         )
+        self._markers = template.syntax.reasoning
         self._answer = self._reasoning = ""
         self._unread: list[int] = []
         """The tokens since the last one that added to a text or completed a call."""
@@ -79,6 +80,12 @@ class ReplyReader:
             self._handle(self._parser.finalize()[1] if is_last else ())
         except Exception:  # noqa: BLE001 - each kind of field has its own parser
             self._parser = None
+
+    def end_with(self, whole: str) -> None:
+        """Take a whole reply as the answer if it has ended inside its reasoning."""
+        closing = self._markers.closing if self._markers else ""
+        if not (self.answer or self.calls or whole.rstrip().endswith(closing)):
+            self._answer = whole
 
     def _handle(self, events: Sequence[Json]) -> None:
         for event in events:
