@@ -80,7 +80,7 @@ def export(
 
     A peft model becomes adapter_model.safetensors and adapter_config.json, a transformers model
     model.safetensors and config.json, and any other model a model.safetensors for load_state_dict.
-    Both get the tokenizer and generation settings that the members trained with.
+    peft and transformers models also get the tokenizer and generation settings of the training.
     Further adapters, and the transformers or peft models inside a wrapper, go into subdirectories.
     If the run has local tensors, those of one member are included. The model need not fit in
     memory.

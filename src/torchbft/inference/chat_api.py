@@ -155,7 +155,7 @@ def _follow_rules(choices: list[Choice], generator: LanguageModel, rules: ReplyR
         raise invalid("invalid_schema", f"cannot enforce the schema: {error}")
     parsing = template.response_template([tool.name for tool in rules.tools])
     for choice in choices:
-        choice.row.grammar = grammar
+        choice.row.grammar, choice.is_json = grammar, rules.schema is not None
         choice.reader = ReplyReader(template, parsing, rules, begun) if parsing else None
 
 

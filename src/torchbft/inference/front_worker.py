@@ -181,7 +181,7 @@ class FrontWorker:
         texts = [(choice.row, choice.scores_prompt) for choice in job.choices]
         for index, reading in read_texts(self._served.generator, model, texts):
             choice = job.choices[index]
-            row, choice.ties, choice.scores, job.is_read = choice.row, [], [], True
+            row, choice.ties, choice.scores, job.is_rescored = choice.row, [], [], True
             for place, token, logits_V in reading:
                 if choice.top is not None:
                     choice.scores.append(TokenScore.of(logits_V, token, choice.top))

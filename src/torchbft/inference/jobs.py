@@ -95,6 +95,7 @@ class Choice:
         scores: The log probabilities.
         ties: For a receipt, the positions at which rounding could give another token.
         reader: Separates the text from reasoning and tool calls, if the reply can have any.
+        is_json: The text must follow a schema.
     """
 
     row: Continuation
@@ -107,6 +108,7 @@ class Choice:
     scores: list[TokenScore] = field(default_factory=list)
     ties: list[int] = field(default_factory=list)
     reader: ReplyReader | None = None
+    is_json: bool = False
 
     @property
     def reasoning(self) -> str:
@@ -132,7 +134,7 @@ class Choice:
         if self.reader:  # stop strings apply to the answer, where special tokens are spelled out
             self.reader.read([] if is_end else [token], is_last=is_last)
             if is_end:
-                self.reader.end_with(decode(row.tokens[:-1], special=True))
+                self.reader.recover_answer(decode(row.tokens[:-1], special=True))
             forms = self.reader.answer, ""
         else:
             text = decode(row.tokens[:-1] if is_end else row.tokens)
@@ -161,6 +163,9 @@ class Choice:
         """Raise RequestError if the text has ended outside its grammar, or without its call."""
         row = self.row
         if not (row.grammar and row.tokens[-1] in generator.end_tokens):
+            if self.is_json and self.finish_reason == "stop":
+                message = "a stop string has cut the JSON answer; omit stop"
+                raise RequestError(400, "invalid_value", message, "stop")
             return
         if not generator.constraints.is_complete(row.grammar, row.tokens[:-1]):
             message = "the answer could not be kept within the schema; simplify that"
@@ -205,8 +210,8 @@ class Job:
         is_cancelled: The client has gone.
         interruptions: How often the group of ranks broke up while computing it.
         is_drafted: Rank 0 computes it alone, and the signers of its receipt check it.
-        is_read: Rank 0 has read its texts alone, and any log probabilities come from that.
-        digest: That of its request.
+        is_rescored: Any log probabilities come from a pass that rank 0 has run alone.
+        digest: The digest of its request, if that asks for a receipt.
         seed: Used unless the request has one.
         nonce: Likewise.
         day: What a chat template takes for today.
@@ -224,7 +229,7 @@ class Job:
     is_cancelled: bool = False
     interruptions: int = 0
     is_drafted: bool = False
-    is_read: bool = False
+    is_rescored: bool = False
     digest: str = ""
     seed: int = field(default_factory=lambda: secrets.randbits(63))
     nonce: str = field(default_factory=lambda: secrets.token_hex(16))

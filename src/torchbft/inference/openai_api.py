@@ -160,7 +160,7 @@ class Offering:
             "workers": sorted(done.workers),
             "outliers": outliers,
         }
-        if job.is_read and not job.receipt:
+        if job.is_rescored and not job.receipt:
             assurance["unchecked"] = ["logprobs"]
         return {"excluded": outliers, "risk": done.risk, "assurance": assurance}
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-Json = dict[str, Any]
+from torchbft.inference.receipts.format import Json
 
 
 class ItemEvents(NamedTuple):

@@ -27,8 +27,7 @@ from torchbft.primitives.wire import Count, Wire
 MIN_LOG_PROB = -9999.0
 """What the OpenAI API reports for an impossible token."""
 MAX_PADDING, FREE_PADDING = 1.5, 16
-"""Texts share a pass if the longest has at most so many times the shortest's tokens, and so many
-more."""
+"""Texts share a pass if the longest has at most MAX_PADDING * shortest + FREE_PADDING tokens."""
 HOLD_SECONDS = 60.0
 """How long a rank that also has shards keeps the whole model after using it."""
 
@@ -124,7 +123,7 @@ Reading = Iterator[tuple[int, int, Tensor]]
 """Each token's position, id and logits. Positions in the prompt are negative."""
 
 
-def read_text(
+def _read_alone(
     generator: Generator, model: nn.Module, row: Continuation, with_prompt: bool
 ) -> Reading:
     """Read one text. Raises ValueError if the logits contain NaN or Inf."""
@@ -135,7 +134,7 @@ def read_text(
 def read_texts(
     generator: Generator, model: nn.Module, texts: Sequence[tuple[Continuation, bool]]
 ) -> Iterator[tuple[int, Reading]]:
-    """Like ``read_text``, but short texts share a pass. Yield each index, the shortest text first.
+    """Yield the index and the reading of each text, the shortest first. Short ones share a pass.
 
     An error is raised only by the reading of the text that causes it.
     """
@@ -144,7 +143,7 @@ def read_texts(
         shares = len(own) > 1 and isinstance(generator, LanguageModel)
         readings = _read_together(model, own) if shares else None
         yield from zip(
-            group, readings or (read_text(generator, model, *x) for x in own), strict=True
+            group, readings or (_read_alone(generator, model, *x) for x in own), strict=True
         )
 
 
@@ -163,7 +162,10 @@ def _similar(shapes: Sequence[tuple[int, ...]]) -> list[list[int]]:
 
 @torch.no_grad()
 def embed_together(encoder: Any, model: nn.Module, parts: Sequence[Tensor]) -> list[Tensor | None]:
-    """Embed the ids and masks (2, B, T) of several requests. None is left to be embedded alone."""
+    """Embed the ids and masks (2, B, T) of several requests in shared passes.
+
+    Return None for a request that the caller must embed alone.
+    """
     found: dict[int, Tensor] = {}
     for group in _similar([part.shape[1:] for part in parts]):
         own = [parts[index] for index in group]

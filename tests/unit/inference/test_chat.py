@@ -223,6 +223,16 @@ def test_a_text_that_ends_outside_its_grammar_is_an_error():
         job.choices[0].check_complete(offering.served.generator)
 
 
+def test_a_stop_string_that_cuts_json_is_an_error():
+    offering = offering_with("smollm2")
+    whole, cut = (job_for(offering, stop=stop, **JSON) for stop in ("z", "b"))
+    for job in whole, cut:
+        read(offering, job, '{"a": "b"}')
+    whole.choices[0].check_complete(offering.served.generator)
+    with pytest.raises(RequestError):
+        cut.choices[0].check_complete(offering.served.generator)
+
+
 def nested(depth):
     return {"type": "array", "items": nested(depth - 1)} if depth else {}
 

@@ -14,8 +14,8 @@ from torchbft.inference.chat.template import REASONING_FIELDS, ChatTemplate
 class ReplyReader:
     """Reads one reply with the parser of ``transformers``. Its texts only ever grow.
 
-    From a call that is malformed, unfinished or to an unknown function, the rest of the reply is a
-    part of the answer, so nothing is lost. So is reasoning that begins after the answer has.
+    Nothing is lost: if a call is malformed, unfinished or names an unknown function, it and the
+    rest of the reply count as the answer. So does reasoning that follows the start of the answer.
 
     Args:
         template: The model's.
@@ -81,7 +81,7 @@ class ReplyReader:
         except Exception:  # noqa: BLE001 - each kind of field has its own parser
             self._parser = None
 
-    def end_with(self, whole: str) -> None:
+    def recover_answer(self, whole: str) -> None:
         """Take a whole reply as the answer if it has ended inside its reasoning."""
         closing = self._markers.closing if self._markers else ""
         if not (self.answer or self.calls or whole.rstrip().endswith(closing)):
