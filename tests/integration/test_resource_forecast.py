@@ -13,7 +13,6 @@ import torch
 from torch import nn
 
 import torchbft
-from thinning import further
 from torchbft.cli.main import main
 from torchbft.primitives.runspec import load_run
 from torchbft.report.resources import ModelSize, forecast
@@ -126,7 +125,10 @@ def measure(options):
 
 @pytest.mark.parametrize(
     "options",
-    [f"--codec {COMPACT.name} --no-overlap", further(f"--codec {TWO_BITS.name} --overlap")],
+    [
+        f"--codec {COMPACT.name} --no-overlap",
+        pytest.param(f"--codec {TWO_BITS.name} --overlap", marks=pytest.mark.release),
+    ],
     ids=["compact", "two bits with overlap"],
 )
 def test_the_forecast_is_near_the_peaks(options, tmp_path, monkeypatch):
