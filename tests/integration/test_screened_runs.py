@@ -34,7 +34,8 @@ def ignore_pacing(monkeypatch, attacker):
 @pytest.mark.parametrize("features", FEATURES)
 def test_a_harmful_update_is_dropped_and_the_verifier_repeats_that(tmp_path, monkeypatch, features):
     options = {"peers": 4, "rule": KEEPS_ALL} | FEATURES[features]
-    plan = SwarmPlan(tmp_path / "run", rounds=4, inner_steps=5, **options)
+    # The judges draw secret batches, and their evidence can take five rounds to raise an alarm.
+    plan = SwarmPlan(tmp_path / "run", rounds=10, inner_steps=5, **options)
     (attacker,) = choose_attackers(plan.names, 1, plan.seed)
     if plan.adaptive_steps:
         ignore_pacing(monkeypatch, attacker)
