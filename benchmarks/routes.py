@@ -101,7 +101,7 @@ def measure(name: str, routes: list[str]) -> list[dict[str, Any]]:
             )
             row = {"route": route, "prompt_tokens": tokens, "clients": clients}
             for mode, extra in MODES.items():
-                for _ in range(3):  # the ranks that are drawn load their weights
+                for _ in range(6):  # the ranks that are drawn load their weights
                     ask(client, name, "embeddings", extra, "a")
                 seconds = timed(partial(cpu_seconds, server), partial(ask_all, route, extra, texts))
                 row[mode] = round(seconds / plain, 2)

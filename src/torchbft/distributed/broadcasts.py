@@ -12,6 +12,7 @@ import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection
 
+from torchbft.primitives.digests import Buffer
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import MAX_CONTROL_BYTES
 
@@ -56,8 +57,8 @@ class Broadcasts:
             self._next = (self._next[0] + 1, 0)
 
     def swap(
-        self, data: bytes | None, senders: Collection[PeerId], seconds: float
-    ) -> dict[PeerId, bytes] | None:
+        self, data: Buffer | None, senders: Collection[PeerId], seconds: float
+    ) -> dict[PeerId, memoryview] | None:
         """Send the next broadcast, and return those of all ``senders``, or None if one is late.
 
         Args:
@@ -77,7 +78,7 @@ class Broadcasts:
             self._wanted, self._next = (), (self._next[0], self._next[1] + 1)
             if not is_complete:
                 return None
-            return {sender: self._pop(sender)[HEADER.size :] for sender in senders}
+            return {sender: memoryview(self._pop(sender))[HEADER.size :] for sender in senders}
 
     def _pop(self, sender: PeerId) -> bytes:
         message = self._waiting[sender].popleft()

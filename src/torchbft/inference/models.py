@@ -152,10 +152,11 @@ class TextEncoder:
 
     def embed(self, model: Callable[..., Any], tokens: Tensor) -> Tensor:
         """Embed ids and mask (2, B, T) with this model or its tensor-parallel version."""
+        tokens = tokens.to(getattr(self.model, "device", "cpu"))
         options: dict[str, Any] = {"use_cache": False} if cache_argument(self.model) else {}
         if hasattr(self.model, "lm_head") or hasattr(self.model, "generate"):
-            options |= {"output_hidden_states": True, **_last_logits_only(self.model)}
-        tokens = tokens.to(getattr(self.model, "device", "cpu"))
+            no_positions = tokens.new_zeros(0)  # the output layer may be the model's largest
+            options |= {"output_hidden_states": True, **_logits_of(self.model, no_positions)}
         compute, most = partial(model, **options), self._pass_tokens
         if tokens.shape[2] > most and self._reads_in_slices:
             compute = partial(self._read_in_slices, compute, most)
@@ -225,9 +226,10 @@ def embed_in_parts(
     return torch.cat([embed(model, part, head) for part in torch.split(tokens, texts, 1)])
 
 
-def _last_logits_only(model: nn.Module) -> dict[str, int]:
+def _logits_of(model: nn.Module, kept: int | Tensor) -> dict[str, Any]:
+    """Return the option that limits logits to so many last positions, or to these, if it exists."""
     parameters = inspect.signature(model.forward).parameters
-    return {"logits_to_keep": 1} if "logits_to_keep" in parameters else {}
+    return {"logits_to_keep": kept} if "logits_to_keep" in parameters else {}
 
 
 def _cache_parameter(model: nn.Module) -> str:
@@ -255,7 +257,7 @@ class LanguageModel:
         ends = tokenizer.eos_token_id if ends is None else ends
         self.end_tokens = frozenset(ends if isinstance(ends, list) else [ends])
         self.cache_argument = _cache_parameter(model)
-        self.options = {"use_cache": True, **_last_logits_only(model)}
+        self.options = {"use_cache": True, **_logits_of(model, 1)}
         self.chat = ChatTemplate(tokenizer, model.config)
 
     @cached_property

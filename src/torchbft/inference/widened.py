@@ -32,6 +32,13 @@ def widened_linear(x: Tensor, weight_OI: Tensor, bias_O: Tensor | None) -> Tenso
     return y if bias_O is None else y.add_(bias_O)
 
 
+def held_weight(weight_OI: Tensor, device: torch.device) -> Tensor:
+    """Copy a weight to a device, as float32 unless a kernel can read it as it is."""
+    has_kernel = kernels.kernels_for(torch.empty(0, device=device)) is not None
+    is_small = has_kernel and weight_OI.is_contiguous() and weight_OI.dtype is torch.bfloat16
+    return weight_OI.to(device, weight_OI.dtype if is_small else torch.float32, copy=True)
+
+
 class _Widened(nn.Module):
     def forward(self, weight: Tensor) -> Tensor:
         return weight.float()

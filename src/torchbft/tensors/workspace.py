@@ -72,6 +72,8 @@ def scratch(size: int) -> ctypes.Array[ctypes.c_char]:
 
 MIN_POOLED_BYTES = 1 << 20
 """Smaller blocks are not pooled, because the allocator already reuses them."""
+SIZE_BITS = 4
+"""A block's size is rounded up to so many binary digits, so that texts of any length share them."""
 MAX_POOLED_BYTES = 1 << 30
 """Limit on the free memory in the pool. The oldest blocks are released first."""
 
@@ -96,13 +98,15 @@ class _Lease:
 
 
 def pooled_bytes(size: int) -> NDArray[np.uint8]:
-    """Return ``size`` uninitialised bytes, reusing a free block of that size if there is one."""
+    """Return ``size`` uninitialised bytes, reusing a free block of about that size."""
     if size < MIN_POOLED_BYTES:
         return np.empty(size, np.uint8)
+    step = 1 << (size.bit_length() - SIZE_BITS)
+    rounded = -(-size // step) * step
     for key, block in list(_free.items()):
-        if len(block) == size and _free.pop(key, None) is not None:
-            return np.asarray(_Lease(block))
-    return np.asarray(_Lease(np.empty(size, np.uint8)))
+        if len(block) == rounded and _free.pop(key, None) is not None:
+            return np.asarray(_Lease(block))[:size]
+    return np.asarray(_Lease(np.empty(rounded, np.uint8)))[:size]
 
 
 def pooled_empty(elements: int, like: Tensor) -> Tensor:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -32,7 +32,7 @@ class DirectRank(ThreadRank):
     def begin_direct(self) -> None:
         pass
 
-    def swap(self, pieces: NamedTensors, live: Sequence[int]) -> Any:
+    def swap(self, pieces: NamedTensors, sharding: Any) -> Any:
         self.swaps += 1
         return self.deliver(self.rank, self.gather(pieces)[0])
 

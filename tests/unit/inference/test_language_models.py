@@ -64,7 +64,7 @@ def test_a_stored_model_is_correct_despite_a_byzantine_rank(kind: str, tmp_path:
         ("Llama", 0, "partial", 13),
         ("Llama", 1, "cache", 5),
         ("Llama", 2, "tape", 8),
-        ("Llama", 3, "partial", 12),  # a spare, since there are only three key-value heads
+        ("Llama", 2, "partial", 12),  # its checker is a spare, since there are only three heads
         ("GPT2", 2, "cache", 0),
         ("GPT2", 3, "partial", 9),
     ],
@@ -77,6 +77,17 @@ def test_greedy_output_is_that_of_plain_generate(
     options = GREEDY | {"max_new_tokens": 60, "eos_token_id": None}  # at least four passes
     assert torch.equal(parallel.generate(**options), model.generate(**options))
     assert parallel.excluded == {rank: WRONG_PART}
+
+
+@pytest.mark.parametrize("exact", [False, True])
+def test_a_spare_holds_no_shard_and_cannot_change_the_output(exact: bool) -> None:
+    model = tiny_models.build("Llama")
+    forged = {3: lambda kind, tensor: tensor + 1 if kind in ("partial", "cache") else tensor}
+    parallel = torchbft.parallelize(model, 4, exact=exact, lies=forged)
+    assert torch.equal(parallel.generate(**GREEDY), model.generate(**GREEDY))
+    assert parallel.excluded == {}
+    held = [{*layer.parts} for layer in parallel._members[3]._layers.values()]
+    assert held == [{()}] * len(held)
 
 
 def test_without_checks_forged_cache_entries_change_the_text() -> None:

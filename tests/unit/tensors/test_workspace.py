@@ -33,6 +33,13 @@ def test_memory_is_reused_once_it_is_unreferenced() -> None:
     )  # another size gets another block
 
 
+def test_similar_sizes_share_a_block() -> None:
+    size = 3 * MIN_POOLED_BYTES
+    place = pooled_bytes(size - 1000).ctypes.data
+    again = pooled_bytes(size - 7)
+    assert (again.ctypes.data, len(again)) == (place, size - 7)
+
+
 def test_a_memoryview_keeps_its_memory_alive() -> None:
     data = pooled_bytes(MIN_POOLED_BYTES).data
     data[:] = bytes([7]) * len(data)

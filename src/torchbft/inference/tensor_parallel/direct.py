@@ -9,13 +9,14 @@ consensus at every layer. So are the next ones, twice as many each time.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
 import torch
 
 from torchbft.distributed.allreduce.arithmetic import as_bytes
+from torchbft.inference.tensor_parallel.sharding import Sharding
 from torchbft.inference.tensor_parallel.thread_group import NamedTensors, digest_to_tensor
 from torchbft.primitives.digests import DIGEST_BYTES, blake3_digest
 from torchbft.primitives.errors import HaltError, TorchbftError
@@ -36,8 +37,8 @@ class DirectPeers(Protocol):
     def begin_direct(self) -> None:
         """Start a pass. Whatever is still under way from the previous one is ignored."""
 
-    def swap(self, pieces: NamedTensors, live: Sequence[int]) -> Rows | None:
-        """Send pieces to all, and return those of the ``live`` ranks, or None if one is late."""
+    def swap(self, pieces: NamedTensors, sharding: Sharding) -> Rows | None:
+        """Send pieces to all, and return the workers', or None if a live rank is late."""
 
 
 class ExchangeFailed(TorchbftError):
@@ -57,7 +58,7 @@ class DirectPass:
 
     Args:
         peers: The rank's endpoint. Unless it is ``DirectPeers``, everything is gathered.
-        live: The ranks that are not excluded.
+        sharding: The ranks and their shards.
         gather: The consensus path.
         pauses: Kept from pass to pass.
     """
@@ -65,12 +66,12 @@ class DirectPass:
     def __init__(
         self,
         peers: object,
-        live: Sequence[int],
+        sharding: Sharding,
         gather: Callable[[NamedTensors], Rows],
         pauses: Pauses,
     ) -> None:
         self._peers = peers if isinstance(peers, DirectPeers) and not pauses.left else None
-        self._live, self._gather, self._pauses = live, gather, pauses
+        self._sharding, self._gather, self._pauses = sharding, gather, pauses
         self._transcript: bytes | None = None
         """None until the first direct exchange. All zeros after a failed one."""
         pauses.left = max(0, pauses.left - 1)
@@ -78,29 +79,33 @@ class DirectPass:
             self._peers.begin_direct()
 
     def exchange(self, pieces: NamedTensors) -> Rows:
-        """Return all live ranks' pieces of a row layer. The first layer decides the path."""
+        """Return the workers' pieces of a row layer. The first layer decides the path."""
         size = sum(piece.nbytes for piece in pieces.values())
         if self._transcript is None and not 0 < size <= MAX_DIRECT_BYTES:
             self._peers = None
         if self._peers is None:
             return self._gather(pieces)
-        if (rows := self._peers.swap(pieces, self._live)) is None:
+        if (rows := self._peers.swap(pieces, self._sharding)) is None:
             self._transcript = bytes(DIGEST_BYTES)
             raise ExchangeFailed("a partial sum is late")
-        seen = [as_bytes(piece.reshape(-1)) for rank in self._live for piece in rows[rank].values()]
+        workers = self._sharding.workers
+        seen = [as_bytes(piece.reshape(-1)) for rank in workers for piece in rows[rank].values()]
         self._transcript = blake3_digest("parallel/transcript", self._transcript or b"", *seen)
         return rows
 
     def confirm(self) -> bool:
         """Return whether all ranks saw the same complete pass. All honest ranks return the same.
 
+        It waits for all ranks on either path, so that each has offered its activations.
+
         Raises:
             HaltError: This rank is excluded and too far behind to have seen what the others did.
         """
+        transcript = self._transcript or bytes(DIGEST_BYTES)
+        own = digest_to_tensor(transcript, torch.empty(0, dtype=torch.uint8))
+        first, *others = (row["transcript"] for row in self._gather({"transcript": own}).values())
         if self._transcript is None:
             return True
-        own = digest_to_tensor(self._transcript, torch.empty(0, dtype=torch.uint8))
-        first, *others = (row["transcript"] for row in self._gather({"transcript": own}).values())
         if not first.any() or not all(torch.equal(first, other) for other in others):
             pauses = self._pauses
             pauses.left, pauses.following = pauses.following, min(2 * pauses.following, MAX_PAUSE)

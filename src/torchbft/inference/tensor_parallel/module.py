@@ -3,7 +3,7 @@
 Every rank runs the same forward pass, but computes only its own attention heads of the sharded
 layers (``sharding``), and needs no other weights of them in memory. The rank that computes a shard
 is its *author*. The next f ranks are its *checkers*: the author of an incorrect shard is Byzantine,
-so one of them is honest.
+so one of them is honest. With more ranks than heads, the *spares* only check.
 
 A call proceeds as follows:
 
@@ -45,7 +45,7 @@ from torchbft.distributed.allreduce.arithmetic import as_bytes
 from torchbft.distributed.allreduce.messages import CallSpec
 from torchbft.distributed.process_group import get_process_group
 from torchbft.inference.tensor_parallel import kv_cache
-from torchbft.inference.tensor_parallel.direct import DirectPass, ExchangeFailed, Pauses
+from torchbft.inference.tensor_parallel.direct import DirectPass, ExchangeFailed, Pauses, Rows
 from torchbft.inference.tensor_parallel.independence import independent_layers
 from torchbft.inference.tensor_parallel.sharding import (
     SAME_MODEL,
@@ -75,7 +75,7 @@ from torchbft.primitives.digests import DIGEST_BYTES, sha256
 from torchbft.primitives.errors import HaltError, PreconditionError, TorchbftError, UserCodeError
 from torchbft.primitives.faults import FaultModel
 from torchbft.pytorch.devices import tf32_operators
-from torchbft.tensors.workspace import pooled_empty
+from torchbft.tensors.workspace import pooled_cat
 
 RIGHT, WRONG, MISSING = range(3)
 """A checker's verdict on an author."""
@@ -94,7 +94,10 @@ class Peers(Protocol):
     size: int
 
     def show(self, tape: Tensor) -> Tensor:
-        """Offer flat activations to checkers; return their digest as 32 numbers of that dtype."""
+        """Keep flat activations for checkers; return their digest as 32 numbers of that dtype."""
+
+    def offer(self) -> None:
+        """Let checkers fetch all that ``show`` has kept. It takes effect before the next call."""
 
     def look(self, rank: int, digests: Sequence[Tensor], elements: int) -> Awaited:
         """Start fetching all activations that ``rank`` offers, concatenated."""
@@ -112,26 +115,6 @@ class Peers(Protocol):
             verdict: This rank's verdicts. If it has a complaint, the result may be empty.
             shown: The size in bytes of the largest activations, which extends the timeout.
         """
-
-
-@dataclass(frozen=True)
-class _AppendBuffer:
-    """A flat tensor with spare capacity, so appending does not move what others are reading."""
-
-    storage: Tensor = field(default_factory=lambda: torch.empty(0))
-    size: int = 0
-
-    @property
-    def filled(self) -> Tensor:
-        return self.storage[: self.size]
-
-    def appended(self, values: Tensor) -> _AppendBuffer:
-        storage, size = self.storage, self.size + len(values)
-        if size > len(storage):
-            storage = pooled_empty(2 * size, values)
-            storage[: self.size] = self.filled
-        storage[self.size : size] = values
-        return _AppendBuffer(storage, size)
 
 
 def _offer_key(rank: int, digests: Sequence[bytes]) -> bytes:
@@ -156,7 +139,7 @@ class GroupPeers:
         self._group = get_process_group(group)
         self.rank, self.size = self._group.rank(), self._group.size()
         self._tamper = lies.get(self.rank)
-        self._digests, self._shown = list[bytes](), _AppendBuffer()
+        self._digests, self._shown = list[bytes](), list[Tensor]()
 
     def gather(self, pieces: NamedTensors) -> Gathered:
         """See ``Peers.gather``."""
@@ -173,17 +156,21 @@ class GroupPeers:
         """See ``DirectPeers.begin_direct``."""
         self._group.broadcasts.begin()
 
-    def swap(self, pieces: NamedTensors, live: Sequence[int]) -> dict[int, NamedTensors] | None:
+    def swap(self, pieces: NamedTensors, sharding: Sharding) -> Rows | None:
         """See ``DirectPeers.swap``. It gives up in time for the group's next call."""
         sent, names = apply_tamper(pieces, self._tamper), self._group.members.names
         joined = torch.cat([piece.reshape(-1) for piece in (sent or pieces).values()])
-        data = as_bytes(joined).tobytes() if sent else None
-        senders, seconds = [names[rank] for rank in live], self._group.pace.timeout / 3
-        found = self._group.broadcasts.swap(data, senders, seconds)
-        if found is None or any(len(candidate) != joined.nbytes for candidate in found.values()):
+        # A spare's empty message keeps the others from running ahead of it.
+        data = as_bytes(joined) if self.rank in sharding.workers else b""
+        senders, seconds = [names[rank] for rank in sharding.live], self._group.pace.timeout / 3
+        found = self._group.broadcasts.swap(data if sent else None, senders, seconds)
+        if found is None or any(len(found[names[x]]) != joined.nbytes for x in sharding.workers):
             return None
-        flat = [torch.frombuffer(bytearray(found[name]), dtype=joined.dtype) for name in senders]
-        return {rank: _split_like(pieces, row) for rank, row in zip(live, flat, strict=True)}
+        rows = {rank: bytearray(found[names[rank]]) for rank in sharding.workers}
+        return {
+            rank: _split_like(pieces, torch.frombuffer(row, dtype=joined.dtype))
+            for rank, row in rows.items()
+        }
 
     def show(self, tape: Tensor) -> Tensor:
         """See ``Peers.show``."""
@@ -191,9 +178,14 @@ class GroupPeers:
         digest = activations_digest(sent["tape"], self.rank) if sent else bytes(DIGEST_BYTES)
         self._digests.append(digest)
         if sent:
-            self._shown = self._shown.appended(sent["tape"])
-            self._group.show(_offer_key(self.rank, self._digests), self._shown.filled)
+            self._shown.append(sent["tape"])
         return digest_to_tensor(digest, tape)
+
+    def offer(self) -> None:
+        """See ``Peers.offer``."""
+        if self._shown:
+            self._group.show(_offer_key(self.rank, self._digests), pooled_cat(self._shown))
+            self._shown = []
 
     def look(self, rank: int, digests: Sequence[Tensor], elements: int) -> Awaited:
         """See ``Peers.look``."""
@@ -202,7 +194,7 @@ class GroupPeers:
 
     def hide(self) -> None:
         """See ``Peers.hide``."""
-        self._digests, self._shown = [], _AppendBuffer()
+        self._digests, self._shown = [], []
         self._group.hide()
 
     def content(self, verdict: Tensor, shown: int) -> set[int]:
@@ -255,7 +247,7 @@ class _Segment:
     """The column layers between two row layers.
 
     Attributes:
-        own: This rank's output of each column layer.
+        own: This rank's output of each column layer, until the segment ends.
         units: Activation values per head.
         activations: ``own``, flattened and concatenated.
         rows: What each rank sent at the row layer that ends the segment.
@@ -305,9 +297,22 @@ class _Pass:
         yield from self.steps
         raise _ReplayEnded("the pass failed here")
 
+    @property
+    def is_author(self) -> bool:
+        """Whether this rank computes a shard. Otherwise it only follows the pass, with zeros."""
+        return self.peers.rank in self.sharding.workers
+
+    def _product(self, layer: ShardedLayer, x: Tensor) -> Tensor:
+        return (layer.multiply if self.is_author else layer.zeros)(self.heads, x)
+
+    def _show(self, activations: Tensor) -> Tensor:
+        if self.is_author:
+            return self.peers.show(activations)
+        return activations.new_zeros(DIGEST_BYTES)
+
     def column(self, layer: ShardedLayer, x: Tensor) -> Tensor:
         """Compute this rank's shard of a column layer."""
-        sent = layer.multiply(self.heads, x)
+        sent = self._product(layer, x)
         self.segment = self.segment or _Segment()
         self.steps.append((_SavedTensor(x), self.segment, self.segment.units))
         self.segment.own.append(_SavedTensor(sent))
@@ -342,8 +347,9 @@ class _Pass:
             )
         if self.checked:
             segment.activations = torch.cat([saved.get().reshape(-1) for saved in segment.own])
-            pieces["digest"] = self.peers.show(segment.activations)
-        pieces["partial"] = layer.multiply(self.heads, x)
+            pieces["digest"] = self._show(segment.activations)
+        segment.own.clear()
+        pieces["partial"] = self._product(layer, x)
         if (entries := segment.cached) is not None:
             size = len(entries) // len(self.heads) * self.sharding.max_heads
             pieces["cache"] = pieces["partial"].new_zeros(size, *entries.shape[1:])
@@ -386,7 +392,7 @@ class _Pass:
     def gather_activations(self) -> set[int]:
         """All-gather all activations. Return the authors that contradict their own digests."""
         own = [segment.padded(self.sharding.max_heads) for segment in self.segments]
-        rows, authors = self.gather({"tape": torch.cat(own)}), self.sharding.live
+        rows, authors = self.gather({"tape": torch.cat(own)}), self.sharding.workers
         return {a for a in authors if not self._receive(a, rows[a]["tape"], padded=True)}
 
     def unsharded(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -614,7 +620,7 @@ class TensorParallelRank:
         heads, gather = sharding.heads_of(self._peers.rank), partial(self._gather, live)
         if self._checked:
             self._peers.hide()  # the previous pass has been checked
-        direct = DirectPass(self._peers, live, gather, self._pauses)
+        direct = DirectPass(self._peers, sharding, gather, self._pauses)
         record = _Pass(sharding, heads, self._peers, gather, direct.exchange, self._checked)
         self.running = record
         output, failure = None, None
@@ -623,6 +629,7 @@ class TensorParallelRank:
                 output = call_user_code(forward)
         except UserCodeError as error:  # an incorrect shard may be the cause, so verify first
             failure = error.__cause__
+        self._peers.offer()
         if not direct.confirm():
             return None
         if self._checked and record.segments and not self._verify(record, forward):

@@ -29,9 +29,8 @@ from torchbft.inference.verification.freivalds import (
     ProductVerifier,
     head_columns,
 )
-from torchbft.inference.widened import widened_linear
+from torchbft.inference.widened import held_weight, widened_linear
 from torchbft.primitives.errors import PreconditionError
-from torchbft.tensors import kernels
 
 SAME_MODEL = 0.01
 """Allowed difference from the unsharded model, relative to its largest output.
@@ -115,11 +114,7 @@ class StoredLinear(nn.Module):
     def hold(self) -> None:
         """Keep the whole weight in memory."""
         if self.held is None:
-            weight_OI = self.weight
-            has_kernel = kernels.kernels_for(self.placed) is not None and weight_OI.is_contiguous()
-            is_small = has_kernel and weight_OI.dtype is torch.bfloat16
-            dtype = weight_OI.dtype if is_small else torch.float32
-            self.held = weight_OI.to(self.placed.device, dtype, copy=True)
+            self.held = held_weight(self.weight, self.placed.device)
 
     def forward(self, x: Tensor) -> Tensor:
         """Return x·Wᵀ + b."""
@@ -150,7 +145,7 @@ class Sharding:
         return self.live[: self.heads]
 
     def heads_of(self, rank: int) -> tuple[int, ...]:
-        """Return a rank's heads. A spare rank computes the first shard, which is only checked."""
+        """Return a rank's heads. A spare's zeros have the shape of the first shard."""
         index = self.workers.index(rank) if rank in self.workers else 0
         span = part_bounds(self.heads, len(self.workers))[index]
         return tuple(range(span.start, span.stop))
@@ -162,7 +157,7 @@ class Sharding:
 
     def checked_by(self, rank: int) -> tuple[int, ...]:
         """Return the ranks whose shards ``rank`` checks."""
-        return tuple(author for author in self.live if rank in self.checkers(author))
+        return tuple(author for author in self.workers if rank in self.checkers(author))
 
     def checkers(self, author: int) -> tuple[int, ...]:
         """Return the next f ranks after ``author`` that are not in dispute with it.
@@ -215,8 +210,15 @@ class ShardedLayer:
             self.parts[heads] = self.shard(heads).placed(self.device)
         return self.parts[heads].multiply(x).cpu()
 
+    def zeros(self, heads: tuple[int, ...], x: Tensor) -> Tensor:
+        """Return zeros like the result of ``multiply``, and keep no weights."""
+        is_column = isinstance(self.kind, Column)
+        width = self.outputs // self.heads * len(heads) if is_column else self.outputs
+        nothing = self.multiply((), x if is_column else x[..., :0])
+        return nothing.new_zeros(*x.shape[:-1], width)
+
     def to_float(self, sent: Tensor) -> Tensor:
-        """Convert any rank's product to an output. This rank must have computed its own."""
+        """Convert any rank's product to an output, after ``multiply`` or ``zeros``."""
         return next(iter(self.parts.values())).to_float(sent).to(self.device)
 
     def check(

@@ -127,6 +127,9 @@ class ThreadRank:
             self._group.shown[self.rank, digest] = sent["tape"]
         return digest_to_tensor(digest, tape)
 
+    def offer(self) -> None:
+        """See ``Peers.offer``. In one process, what is shown can be read at once."""
+
     def look(
         self, rank: int, digests: Sequence[Tensor], elements: int
     ) -> Callable[[], Tensor | None]:

@@ -40,6 +40,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn.functional import linear
 
+from torchbft.inference.widened import held_weight, widened_linear
 from torchbft.primitives.errors import PreconditionError
 
 ROUNDING = 2.0**-24
@@ -103,15 +104,14 @@ class LinearWeight(Protocol):
 
 @dataclass(frozen=True)
 class FloatWeight:
-    """A ``LinearWeight`` in float32."""
+    """A ``LinearWeight`` whose products are in float32. The weight may have half precision."""
 
     weight_OI: Tensor
     bias_O: Tensor | None
 
     def shard(self, outputs: Tensor | None, inputs: Tensor | None, *, bias: bool) -> FloatWeight:
-        """Return the weight restricted to some outputs and inputs, converted to float32."""
-        weight_OI, bias_O = _shard(self.weight_OI, self.bias_O, outputs, inputs, bias)
-        return FloatWeight(weight_OI.float(), bias_O)
+        """Return the weight restricted to some outputs and inputs."""
+        return FloatWeight(*_shard(self.weight_OI, self.bias_O, outputs, inputs, bias))
 
     def concat(self, others: Sequence[FloatWeight]) -> FloatWeight:
         """Join this weight with others along the outputs."""
@@ -120,11 +120,11 @@ class FloatWeight:
     def placed(self, device: torch.device) -> FloatWeight:
         """Return the weight on a device."""
         bias_O = None if self.bias_O is None else self.bias_O.to(device)
-        return FloatWeight(self.weight_OI.to(device), bias_O)
+        return FloatWeight(held_weight(self.weight_OI, device), bias_O)
 
     def multiply(self, x: Tensor) -> Tensor:
         """Return x·Wᵀ + b."""
-        return linear(x, self.weight_OI, self.bias_O)
+        return widened_linear(x, self.weight_OI, self.bias_O)
 
     def to_float(self, sent: Tensor) -> Tensor:
         """Return ``sent``, which is float32 already."""

@@ -93,6 +93,17 @@ def test_honest_shards_pass_even_with_outlier_features(inputs: int) -> None:
         assert layer.is_product(x, y)
 
 
+@pytest.mark.parametrize("inputs", [64, 4096])
+def test_few_rows_times_a_bfloat16_weight_round_no_more_than_float32(inputs: int) -> None:
+    random = torch.Generator().manual_seed(inputs)
+    x = torch.randn(40, inputs, generator=random)
+    x[::2, 3] *= 100
+    weight = (torch.randn(384, inputs, generator=random) / math.sqrt(inputs)).bfloat16()
+    layer = FloatWeight(weight, None).placed(torch.device("cpu"))
+    assert layer.errors(x, layer.multiply(x)).max() < freivalds.CONFIRMED / 2
+    assert not layer.is_product(x, (x.bfloat16() @ weight.t()).float())
+
+
 def test_products_of_zero_rows_are_verified() -> None:
     """Zero rows occur when all units are off or a token is masked."""
     layer, x = FloatWeight(torch.ones(4, 3), None), torch.zeros(2, 3)
