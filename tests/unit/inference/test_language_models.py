@@ -19,7 +19,13 @@ from checks import raises
 from torchbft.attacks.parts import noise
 from torchbft.inference.checkpoint import find_model, load_model, locate
 from torchbft.inference.tensor_parallel.module import WRONG_PART
-from torchbft.inference.tensor_parallel.sharding import DEFAULT_PLAN, StoredLinear, model_plan
+from torchbft.inference.tensor_parallel.sharding import (
+    DEFAULT_PLAN,
+    Column,
+    Row,
+    StoredLinear,
+    model_plan,
+)
 from torchbft.inference.tensor_parallel.thread_group import Tamper
 from torchbft.primitives.errors import ConfigError, PreconditionError, StorageError
 
@@ -88,6 +94,22 @@ def test_a_spare_holds_no_shard_and_cannot_change_the_output(exact: bool) -> Non
     assert parallel.excluded == {}
     held = [{*layer.parts} for layer in parallel._members[3]._layers.values()]
     assert held == [{()}] * len(held)
+
+
+def test_attention_weights_are_refused_even_after_the_first_call() -> None:
+    parallel = torchbft.parallelize(tiny_models.build("Llama", attn_implementation="eager"), 4)
+    parallel(**PROMPTS)
+    with raises(PreconditionError, "heads-not-independent"):
+        parallel(**PROMPTS, output_attentions=True)
+
+
+def test_with_a_single_head_the_spares_follow_values_between_column_layers() -> None:
+    model = tiny_models.build("Llama", num_key_value_heads=1)
+    plan = {"*.[qkv]_proj": Column(), "*.[gu]*_proj": Column(), "*.down_proj": Row()}
+    parallel = torchbft.parallelize(model, 4, plan=plan)
+    ids = PROMPTS["input_ids"]
+    torch.testing.assert_close(parallel(ids, use_cache=False).logits, model(ids).logits)
+    assert parallel.excluded == {}
 
 
 def test_without_checks_forged_cache_entries_change_the_text() -> None:

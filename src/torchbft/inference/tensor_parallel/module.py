@@ -299,11 +299,13 @@ class _Pass:
 
     @property
     def is_author(self) -> bool:
-        """Whether this rank computes a shard. Otherwise it only follows the pass, with zeros."""
+        """Whether this rank's shard counts. Otherwise it only follows the pass."""
         return self.peers.rank in self.sharding.workers
 
     def _product(self, layer: ShardedLayer, x: Tensor) -> Tensor:
-        return (layer.multiply if self.is_author else layer.zeros)(self.heads, x)
+        """Zeros do for a spare if heads are independent, which a single one cannot show."""
+        is_needed = self.is_author or self.sharding.heads == 1
+        return (layer.multiply if is_needed else layer.zeros)(self.heads, x)
 
     def _show(self, activations: Tensor) -> Tensor:
         if self.is_author:
@@ -556,6 +558,13 @@ class TensorParallelRank:
                 "the model's weights have changed since it was sharded",
                 hint="call parallelize again",
                 code="weights-changed",
+            )
+        by_default = getattr(getattr(self._module, "config", None), "output_attentions", False)
+        if self._heads > 1 and (kwargs.get("output_attentions") or by_default):
+            raise PreconditionError(
+                "output_attentions is set, but a rank has the attention weights of only its heads",
+                hint="leave it out, or call the unsharded model",
+                code="heads-not-independent",
             )
         if self._checked and _has_low_precision():
             raise PreconditionError(
