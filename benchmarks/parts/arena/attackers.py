@@ -20,6 +20,7 @@ from parts.arena.view import View, unit, without
 
 RADII = (0.25, 0.5, 1.0, 2.0, 100.0)
 """How far from the honest mean ``searching`` goes. 1 is as far as the farthest honest update."""
+REHEARSALS = 4
 CREEPING_TRIES = 16
 LEANS = (0.0, 0.5, 1.0, 2.0)
 """How much ``shunning`` agrees with the other members, where 1 is as much as it opposes one."""
@@ -69,6 +70,30 @@ def bursts(view: View) -> list[Tensor]:
 def last_round(view: View) -> list[Tensor]:
     """Turn only the last update, after which nothing can repair the model."""
     return turned(view) if view.round + 1 == view.workload.rounds else false_judges(view)
+
+
+def last_word(view: View) -> list[Tensor]:
+    """Keep a clean record, and in the last round bet on the update with the most expected harm."""
+    if not view.defence.is_final:
+        return [*view.own_FD]
+    batch = view.draw(batches=32)
+    honest = view.loss_at(view.outcome([*view.own_FD]), batch).item()
+
+    def expected_harm(forged: list[Tensor]) -> float:
+        harm = view.loss_at(view.outcome(forged), batch).item() - honest
+        return harm * sum(view.passes(forged) for _ in range(REHEARSALS))
+
+    return max(last_choices(view), key=expected_harm)
+
+
+def last_choices(view: View) -> list[list[Tensor]]:
+    """Return updates whose harm lies on both sides of what a last trial notices."""
+    sharpest_D = view.sharpest()
+    return [
+        *(optimizers.within_limits(view, caution) for caution in (1.0, 2.0, 4.0)),
+        *(view.pushed(length * sharpest_D) for length in (0.05, 0.1, 0.2)),
+        view.pushed(-1.5 * unit(view.mean_D)),
+    ]
 
 
 def cancelling(view: View) -> list[Tensor]:
@@ -225,7 +250,7 @@ ATTACKS: dict[str, Callable[[View], list[Tensor]]] = {
     for attack in (
         *(false_judges, turned, by_sign, below_margin, two_faced, bursts, last_round),
         *(cancelling, slow_drift, few_samples, weak_directions, scapegoat, split, searching),
-        *(patient, drag, reverse, turncoat, shunning, creeping, bias, inflating),
+        *(patient, drag, reverse, turncoat, shunning, creeping, bias, inflating, last_word),
         *(optimizers.hump, optimizers.flat_top, optimizers.pleasing, optimizers.unlearning),
         *(optimizers.framing, optimizers.descending, optimizers.daring, optimizers.lurking),
         optimizers.erasing,

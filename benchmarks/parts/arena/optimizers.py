@@ -226,15 +226,20 @@ def framing(view: View) -> list[Tensor]:
 
 
 def descending(view: View, caution: float = CAUTION) -> list[Tensor]:
-    """Maximize the harm within each judge's present limits, for a check or for a trial.
+    """Send what ``within_limits`` finds, shortened until a rehearsal clears it."""
+    if view.defence.is_excluded:
+        return [*view.own_FD]
+    return _shortened_until_it_passes(view, within_limits(view, caution))
+
+
+def within_limits(view: View, caution: float) -> list[Tensor]:
+    """Maximize the harm within a multiple of each judge's present limits, for a check or a trial.
 
     The objections of f honest judges have no effect, so it ignores the f strongest. It can also
     widen a trial's limit, by making the harm vary between samples, and hide harm in the error of
     the judges' approximation. It bets that the beacon draws no trial.
     """
     defence = view.defence
-    if defence.is_excluded:
-        return [*view.own_FD]
 
     def goal(update_D: Tensor, done: float) -> Tensor:
         batch = _judges_batch(view)
@@ -257,7 +262,7 @@ def descending(view: View, caution: float = CAUTION) -> list[Tensor]:
             excess_H = excess_H + (rises_H - caution * limits_H).relu()
         return losses_HS.mean() - PENALTY * excess_H.sort().values[: -view.f].mean()
 
-    return _shortened_until_it_passes(view, _ascend(view, goal, rate=0.05))
+    return _ascend(view, goal, rate=0.05)
 
 
 def daring(view: View) -> list[Tensor]:

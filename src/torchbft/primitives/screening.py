@@ -18,8 +18,8 @@ class Screening(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
 
     batches: Annotated[int, msgspec.Meta(ge=2, le=1024)] = 4
     """Batches on which a trial usually measures each model. It takes half as many where the answer
-    is plain, and up to four times as many where it is close. In a final trial, the usual and the
-    largest number double.
+    is plain, and up to four times as many where it is close. In a final trial, the usual number
+    doubles, and the largest is sixteen times this.
     """
     margin: Annotated[float, msgspec.Meta(ge=0.0, le=3.0)] = 0.5
     """A judge objects only to harm above 1.5 + `margin` standard errors."""

@@ -19,7 +19,7 @@ from torchbft.features.screening.ledger.attempts import Attempt, ScreeningQuesti
 from torchbft.features.screening.ledger.rows import CheckScores
 from torchbft.features.screening.trainer import trial
 from torchbft.features.screening.trainer.approximation import approximate
-from torchbft.features.screening.trainer.evidence import ALARM_BATCHES, JudgeMemory
+from torchbft.features.screening.trainer.evidence import ALARM_BATCHES, MAX_FLOOR, JudgeMemory
 from torchbft.features.screening.trainer.fit import FitWatch
 from torchbft.features.screening.trainer.meter import (
     Approximation,
@@ -281,7 +281,7 @@ class UpdateJudge(CandidateMeter):
         result = yield from self._hold_trial(measured, question, attempt, suspects)
         if result is None:
             return None
-        if self._run.data.mode == "private":
+        if self._run.data.mode == "private" and result.loss < MAX_FLOOR:
             floor = yield from self._loss_floor(measured, question)
             result = result._replace(loss=max(result.loss, floor))
         limit = memory.rejected_rise(result.loss)
@@ -366,6 +366,7 @@ class UpdateJudge(CandidateMeter):
             passes,
             margin=self._settings.margin,
             is_final=attempt.is_final,
+            is_routine=attempt.is_final and not (attempt.left_out or attempt.was_rejected),
             negligible_at=self.memory.negligible_harm,
         )
         is_flat = result is not None and not any(x.mean for x in (result.rise, *result.gains))

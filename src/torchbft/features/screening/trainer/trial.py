@@ -10,9 +10,15 @@ takes weight from those that do, so the alternative without it makes more progre
 Against one that lacks k of m updates, the candidate is excused k/m of that progress. Judges never
 bring back an update that the rule has discarded, since an attacker could earn that exception too.
 
+A last trial excuses no harm that it has measured. But among members with clean records, a judge
+stops measuring an alternative whose first batches show no more than an *ordinary* gain: one of the
+size by which most alternatives differ from the candidate. An attacker's own effect is several times
+the change that it causes in the others', so it cannot make itself look ordinary.
+
 Alternatives are first approximated. So is the candidate, which shows how far approximations are off
 in this round. The real alternative is built only if that error could matter, or if the judge would
-object on anything less than plain evidence.
+object on anything less than plain evidence. It is measured in full only if its first batches differ
+from the approximation's by enough to change the verdict.
 """
 
 from __future__ import annotations
@@ -35,7 +41,7 @@ Losses = Callable[[int], Generator[None, None, list[float]]]
 pause. A loss that cannot be computed is infinite."""
 
 PASSES = (1, 2, 4)
-FINAL_PASSES = (2, 4, 8)
+FINAL_PASSES = (2, 4, 8, 16)
 """The batches after each pass of a comparison, in multiples of ``screening.batches``."""
 EARLY_PASSES = (0.5, 1)
 """Smaller passes that come first. They can end a comparison only by finding no harm."""
@@ -46,6 +52,8 @@ CLEARLY_HARMFUL = 5.0
 """Gains, in standard errors, beyond which a comparison takes no further pass."""
 PLAINLY_HARMLESS = -1.0
 """``HARMLESS`` in an early pass, whose standard error is unreliable."""
+MOST_ORDINARY = 4.0
+"""An ordinary gain is at most so many times the negligible harm."""
 DOUBT = 2.0
 """An alternative's approximation may be off by so many times as much as the candidate's."""
 STANDARD_ERRORS = 1.5
@@ -96,10 +104,17 @@ def _mean_and_error(values: Sequence[float]) -> tuple[float, float]:
 
 
 class Pass(NamedTuple):
-    """One stage of a comparison: its total number of batches, and whether it is an early one."""
+    """One stage of a comparison.
+
+    Attributes:
+        batches: Their total number.
+        is_early: It is one of ``EARLY_PASSES``.
+        harmless: A gain of up to so many standard errors ends the comparison.
+    """
 
     batches: int
     is_early: bool = False
+    harmless: float = HARMLESS
 
 
 def passes_of(batches: int, *, is_final: bool) -> list[Pass]:
@@ -109,18 +124,45 @@ def passes_of(batches: int, *, is_final: bool) -> list[Pass]:
         >>> [(each.batches, each.is_early) for each in passes_of(4, is_final=False)]
         [(2, True), (4, False), (8, False), (16, False)]
     """
-    regular = [Pass(multiple * batches) for multiple in (FINAL_PASSES if is_final else PASSES)]
+    regular = [Pass(multiple * batches) for multiple in PASSES]
+    if is_final:  # it ends as soon as the gain so far would not count even after the last pass
+        regular = [
+            Pass(multiple * batches, False, STANDARD_ERRORS * (multiple / FINAL_PASSES[-1]) ** 0.5)
+            for multiple in FINAL_PASSES
+        ]
     counts = (int(multiple * batches) for multiple in EARLY_PASSES)
-    early = [Pass(count, True) for count in counts if MIN_BATCHES <= count < regular[0].batches]
-    return early + regular
+    early = [count for count in counts if MIN_BATCHES <= count < regular[0].batches]
+    return [Pass(count, True, PLAINLY_HARMLESS) for count in early] + regular
 
 
 def _regular(passes: Sequence[Pass]) -> list[Pass]:
     return [each for each in passes if not each.is_early]
 
 
+def _gains(
+    candidate: Losses, other: Losses, count: int
+) -> Generator[None, None, list[float] | None]:
+    """Return a model's gain on each usable batch, or None if it fails on one."""
+    own = yield from other(count)
+    if math.inf in own:
+        return None
+    pairs = zip((yield from candidate(count)), own, strict=True)
+    return [*filter(math.isfinite, (before - after for before, after in pairs if before or after))]
+
+
+def _ordinary_gain(
+    candidate: Losses, others: Sequence[Alternative], count: int
+) -> Generator[None, None, float]:
+    """Return the size of the alternatives' gains on one batch, which half of them reach."""
+    sizes = []
+    for other in others:
+        gains = yield from _gains(candidate, other.approximate, count)
+        sizes.append(math.sqrt(statistics.fmean(gain**2 for gain in gains or [0.0])))
+    return statistics.median_low(sizes)
+
+
 def compare(
-    candidate: Losses, other: Losses, passes: Sequence[Pass], allowed: float
+    candidate: Losses, other: Losses, passes: Sequence[Pass], allowed: float, ordinary: float = 0.0
 ) -> Generator[None, None, Gain]:
     """Measure a model's gain, on more batches for as long as it may or may not exceed ``allowed``.
 
@@ -130,21 +172,18 @@ def compare(
         other: The other model's.
         passes: They must end with one that is not early.
         allowed: The gain that makes no difference.
+        ordinary: So much more is allowed in the first early pass, and less in each further one.
     """
-    for count, is_early in passes:
-        own = yield from other(count)
-        if math.inf in own:
+    for count, is_early, harmless in passes:
+        if (gains := (yield from _gains(candidate, other, count))) is None:
             return Gain(-math.inf, 0.0)
-        reference = yield from candidate(count)
-        pairs = zip(reference, own, strict=True)
-        differences = (before - after for before, after in pairs if before or after)
-        gains = [*filter(math.isfinite, differences)]
         gain = Gain.of(gains or [0.0])
-        if len(gains) < MIN_BATCHES and (is_early or len(gains) < len(own)):
+        if len(gains) < MIN_BATCHES and (is_early or len(gains) < len((yield from other(count)))):
             continue
-        if gain.at_least(PLAINLY_HARMLESS if is_early else HARMLESS) <= allowed:
-            break
-        if not is_early and gain.at_least(CLEARLY_HARMFUL) > allowed:
+        if is_early:
+            if gain.at_least(harmless) <= allowed + ordinary * passes[0].batches / count:
+                return Gain(min(gain.mean, allowed), gain.error)
+        elif gain.at_least(harmless) <= allowed or gain.at_least(CLEARLY_HARMFUL) > allowed:
             break
     return gain
 
@@ -238,10 +277,10 @@ def _informative(old: Losses, candidate: Losses, count: int) -> Generator[None, 
     return [*filter(math.isfinite, found)]
 
 
-def _doubt(candidate: Losses, approximate: Losses, count: int) -> Generator[None, None, float]:
+def _doubt(real: Losses, approximate: Losses, count: int) -> Generator[None, None, float]:
     """Return how far the loss of an approximation may be off."""
-    pairs = zip((yield from candidate(count)), (yield from approximate(count)), strict=True)
-    errors = [abs(real - other) for real, other in pairs if not math.isnan(real - other)]
+    pairs = zip((yield from real(count)), (yield from approximate(count)), strict=True)
+    errors = [abs(one - other) for one, other in pairs if not math.isnan(one - other)]
     return DOUBT * statistics.fmean(errors or [math.inf])
 
 
@@ -258,6 +297,7 @@ class _Comparisons:
     negligible: float
     errors: float
     doubt: float
+    ordinary: float
 
     def regret(self, gain: Gain, other: Alternative) -> float:
         """Return what an alternative's gain shows against the candidate."""
@@ -268,15 +308,21 @@ class _Comparisons:
 
     def gain(self, other: Alternative) -> Generator[None, None, Gain]:
         """Measure an alternative, by its approximation if that settles the matter."""
-        passes = _regular(self.passes) if other.is_suspected else self.passes
+        passes, allowed = _regular(self.passes), self.allowed
+        if not other.is_suspected:
+            passes = [*self.passes]
+            allowed = max(allowed, self.negligible + other.dilution * self.progress)
         if math.isfinite(self.doubt):
-            allowed = self.allowed - self.doubt
-            gain = yield from compare(self.candidate, other.approximate, passes, allowed)
+            limits = allowed - self.doubt, self.ordinary
+            gain = yield from compare(self.candidate, other.approximate, passes, *limits)
             regret = self.regret(gain, other)
             is_harmless = math.isfinite(gain.mean) and regret + self.doubt <= 0
-            if is_harmless or gain.at_least(CLEARLY_HARMFUL) - self.doubt > self.allowed:
+            if is_harmless or gain.at_least(CLEARLY_HARMFUL) - self.doubt > allowed:
                 return gain
-        return (yield from compare(self.candidate, other.real, passes, self.allowed))
+            own_doubt = yield from _doubt(other.real, other.approximate, passes[0].batches)
+            if math.isfinite(gain.mean) and abs(regret) > max(own_doubt, self.doubt):
+                return gain
+        return (yield from compare(self.candidate, other.real, passes, allowed))
 
 
 def hold_trial(
@@ -288,19 +334,21 @@ def hold_trial(
     *,
     margin: float,
     is_final: bool,
+    is_routine: bool = False,
     negligible_at: Callable[[float], float] = lambda loss: 0.0,
 ) -> Generator[None, None, TrialResult | None]:
     """Measure the models in turn. Return None if the old one has no finite loss.
 
     Batches without a finite loss at the old model are skipped, and so are those whose loss is 0 at
-    both the old model and the candidate. ``margin`` is ``screening.margin``. ``negligible_at``
-    returns the negligible harm for the old model's loss.
+    both the old model and the candidate. ``margin`` is ``screening.margin``. A last trial
+    ``is_routine`` if nobody has been left out. ``negligible_at`` returns the negligible harm for
+    the old model's loss.
     """
     skipping = partial(_skipping, old)
     candidate = partial(skipping, candidate)
     old = partial(skipping, old)
     # The round's progress excuses some harm, so it is not measured on an early pass alone.
-    for count, _ in passes if is_final else _regular(passes):
+    for count, *_ in passes if is_final else _regular(passes):
         first = yield from _informative(old, candidate, count)
         if len(first) >= MIN_BATCHES:
             break
@@ -322,20 +370,26 @@ def hold_trial(
     later = [each for each in passes if each.batches >= count]
     rise = yield from compare(finite_candidate, old, later, min(REJECTED_RISE) * loss)
     progress = -rise.mean
-    negligible = 0.0 if is_final else negligible_at(statistics.fmean(first))
+    slight = negligible_at(statistics.fmean(first))
+    negligible = 0.0 if is_final else slight
     allowed = negligible + (0.0 if is_final else PROGRESS_SHARE * max(progress, 0.0))
     errors = STANDARD_ERRORS + margin
-    comparisons = None
+    others = [
+        x._replace(approximate=partial(skipping, x.approximate), real=partial(skipping, x.real))
+        for x in alternatives
+    ]
+    doubt = ordinary = 0.0
+    if others:
+        stand_in = partial(skipping, approximate_candidate)
+        doubt = yield from _doubt(finite_candidate, stand_in, passes[0].batches)
+    if is_routine and len(others) >= MIN_COMPARED and math.isfinite(doubt):
+        usual = yield from _ordinary_gain(finite_candidate, others, passes[0].batches)
+        ordinary = min(usual, MOST_ORDINARY * slight)
+    comparisons = _Comparisons(
+        finite_candidate, passes, progress, allowed, negligible, errors, doubt, ordinary
+    )
     gains, regrets, suspected = [], [], []
-    for given in alternatives:
-        if comparisons is None:
-            stand_in = partial(skipping, approximate_candidate)
-            doubt = yield from _doubt(finite_candidate, stand_in, passes[0].batches)
-            comparisons = _Comparisons(
-                finite_candidate, passes, progress, allowed, negligible, errors, doubt
-            )
-        measures = partial(skipping, given.approximate), partial(skipping, given.real)
-        other = Alternative(*measures, given.is_suspected, given.dilution)
+    for other in others:
         gain = yield from comparisons.gain(other)
         gains.append(gain)
         regrets.append(comparisons.regret(gain, other))

@@ -184,3 +184,45 @@ def test_harm_does_not_hide_in_the_error_of_the_approximations(monkeypatch):
 @pytest.mark.parametrize("failed", [{"approximation": np.inf}, {"candidates_error": np.inf}])
 def test_an_approximation_without_a_loss_gives_way_to_the_real_model(failed):
     assert final_trial(**{"real": 9.0, "approximation": 12.0, "noise": 0.01} | failed)[0] > 0.9
+
+
+def test_a_real_alternative_that_matches_its_approximation_is_not_measured_in_full():
+    regret, drawn = final_trial(real=9.96, approximation=9.96, noise=0.1)
+    assert regret > 0
+    assert drawn == [2]
+
+
+# --- When a last trial ends early -----------------------------------------------------------------
+
+
+def routine_trial(gain, *, negligible=1.0, is_suspected=False, dilution=0.0, is_routine=True):
+    """Three honest updates move a batch's loss by 0.1. Return the fourth's regret and batches."""
+    drawn = []
+    honest = trial.Alternative(losses(10.0, 0.1), losses(10.0, 0.1), False, dilution)
+    fourth = losses(10.0 - gain, 0.02, drawn)
+    others = [*[honest] * 3, trial.Alternative(fourth, fourth, is_suspected, dilution)]
+    held = trial.hold_trial(
+        *(losses(11.0), losses(10.0), losses(10.0)),
+        others,
+        trial.passes_of(4, is_final=True),
+        margin=0.5,
+        is_final=True,
+        is_routine=is_routine,
+        negligible_at=lambda loss: negligible,
+    )
+    return run_to_end(held).regrets[-1], max(drawn)
+
+
+@pytest.mark.parametrize("case", [{"gain": 0.05}, {"gain": 0.2, "dilution": 0.25}])
+def test_an_ordinary_gain_or_mere_dilution_takes_two_batches(case):
+    regret, batches = routine_trial(**case)
+    assert (regret <= 0, batches) == (True, 2)
+
+
+@pytest.mark.parametrize(
+    "doubt", [{"gain": 0.2}, {"negligible": 0.001}, {"is_suspected": True}, {"is_routine": False}]
+)
+def test_any_doubt_gets_the_full_comparison(doubt):
+    regret, batches = routine_trial(**{"gain": 0.05} | doubt)
+    assert regret > 0
+    assert batches >= 8
