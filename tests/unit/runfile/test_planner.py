@@ -21,7 +21,7 @@ from torchbft.runfile.planner.codecs import (
 )
 from torchbft.runfile.planner.optimizers import OPTIMIZERS
 from torchbft.runfile.planner.plan import Choices, Plan, best_plan, job_of, plan_of
-from torchbft.runfile.planner.summary import PlanSummary
+from torchbft.runfile.planner.summary import PlanSummary, SpeedForecast
 from torchbft.runfile.planner.timing import Job, Schedule
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.layout import StateLayout, TensorSpec
@@ -49,6 +49,13 @@ def test_any_job_gets_nearly_all_its_steps_and_a_possible_speedup(seed):
     assert job.steps - max(0.005 * job.steps, 7) <= plan.schedule.steps <= job.steps
     low, high = plan.speedup_range
     assert 0 < low <= plan.speedup <= high <= job.members
+
+
+@pytest.mark.parametrize(("steps", "is_promised"), [(800, False), (20_000, True)])
+def test_a_small_forecast_gain_is_not_promised(steps, is_promised):
+    plan = best_plan(Job(steps=steps, link=1000))
+    assert plan.speedup > 1.2
+    assert ("may not save time" not in SpeedForecast.of(plan).describe()) == is_promised
 
 
 @pytest.mark.parametrize("link", [1, 100, 10_000])

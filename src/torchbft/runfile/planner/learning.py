@@ -15,8 +15,9 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-LOW, HIGH = 0.6, 1.3
-"""The range of the gain over one machine, as multiples of the forecast gain."""
+ERROR_FACTOR = 1.55
+"""A speed-up may be so many times above or below its forecast. That is twice the root mean square
+of the errors' logarithms, on the benchmarks' eight jobs that the law was not fitted on."""
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from torchbft.primitives.runspec import Outer, RunSpec
 from torchbft.primitives.screening import Screening
 from torchbft.runfile.planner import timing
 from torchbft.runfile.planner.codecs import PLANNED, CodecProfile, profile_of
-from torchbft.runfile.planner.learning import HIGH, LOW
+from torchbft.runfile.planner.learning import ERROR_FACTOR
 from torchbft.runfile.planner.optimizers import ADAMW, OptimizerProfile
 from torchbft.runfile.planner.timing import Job, Schedule
 
@@ -71,7 +71,14 @@ class Plan:
     @property
     def step_speedup(self) -> float:
         """The steps that one machine needs for the same loss, over each member's."""
-        return self._step_speedup(gain_factor=1.0)
+        schedule = self.schedule
+        codec = schedule.codec
+        rounds = schedule.rounds * codec.round_worth
+        stale_share = self.stale_share * codec.stale_weight
+        members, law = self.job.members, self.job.optimizer.law
+        # The law can exceed the number of members, but only tiny models have shown that.
+        speedup = min(law.speedup(members, rounds, stale_share, schedule.inner_steps), members)
+        return speedup * min(schedule.rounds / codec.least_rounds, 1.0)
 
     @cached_property
     def speedup(self) -> float:
@@ -81,19 +88,8 @@ class Plan:
     @property
     def speedup_range(self) -> tuple[float, float]:
         """What other models may see instead of ``speedup``."""
-        share = self.training_share
-        return self._step_speedup(LOW) * share, self._step_speedup(HIGH) * share
-
-    def _step_speedup(self, gain_factor: float) -> float:
-        schedule = self.schedule
-        codec = schedule.codec
-        rounds = schedule.rounds * codec.round_worth
-        stale_share = self.stale_share * codec.stale_weight
-        members, law = self.job.members, self.job.optimizer.law
-        # The law can exceed the number of members, but only tiny models have shown that.
-        gain = min(law.speedup(members, rounds, stale_share, schedule.inner_steps), members) - 1
-        speedup = min(1 + gain_factor * gain, members)
-        return speedup * min(schedule.rounds / codec.least_rounds, 1.0)
+        most = self.job.members * self.training_share
+        return self.speedup / ERROR_FACTOR, min(self.speedup * ERROR_FACTOR, most)
 
     def settings(self) -> dict[str, Any]:
         """Return the schedule as arguments of ``RunSettings``."""
