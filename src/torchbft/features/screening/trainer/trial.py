@@ -13,7 +13,7 @@ bring back an update that the rule has discarded, since an attacker could earn t
 A last trial excuses no harm that it has measured. But among members with clean records, a judge
 stops measuring an alternative whose first batches show no more than an *ordinary* gain: one of the
 size by which most alternatives differ from the candidate. An attacker's own effect is several times
-the change that it causes in the others', so it cannot make itself look ordinary.
+the change that it causes in the others', so it cannot make great harm look ordinary.
 
 Alternatives are first approximated. So is the candidate, which shows how far approximations are off
 in this round. The real alternative is built only if that error could matter, or if the judge would
