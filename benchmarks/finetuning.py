@@ -18,9 +18,8 @@ dataset-fashion-mnist and fortunes.
 
 MiniLM and LoRA read the texts of fortunes. Time ratios are taken on the mean curve of the seeds,
 with an evaluation after each round. Each of Flower's sites is charged a quarter of the server's
-time. Flower's FedAvgM, which adds momentum at the server, may be faster than its FedAvg. The
-judge's one check of its gradient is left out. ``resnet-long`` has a constant learning rate. Its
-plan minimizes wall time, in which overlap hides the node's work, but CPU seconds count that work.
+time. ``resnet-long`` has a constant learning rate. Its plan minimizes wall time, in which overlap
+hides the node's work, but CPU seconds count that work.
 """
 
 from __future__ import annotations

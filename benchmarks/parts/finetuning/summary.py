@@ -82,11 +82,12 @@ def plot(curves: Curves, path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    lines = -(-len(curves) // 2)
+    columns = min(len(curves), 2)
+    lines = -(-len(curves) // columns)
     colours: dict[str, str] = {}
-    figure = Figure(figsize=(11, 3.5 * lines), layout="constrained")
+    figure = Figure(figsize=(5.5 * columns, 3.5 * lines), layout="constrained")
     for place, (setting, methods) in enumerate(curves.items(), 1):
-        axes = figure.add_subplot(lines, 2, place)
+        axes = figure.add_subplot(lines, columns, place)
         for name, rows in methods.items():
             method, is_attacked, _ = name.partition(",")
             colour = colours.setdefault(method, f"C{len(colours)}")
