@@ -105,7 +105,9 @@ def main() -> None:
     results = Results(given.results, given.jobs)
     data = str(given.data or "")
     cases = [(name, seed) for name in names for seed in given.seeds]
-    calls = [(x, plan.usual_prior(x), "torchbft", HONEST_ALONE, seed, data) for x, seed in cases]
+    calls = [
+        (x, plan.usual_prior(x), "torchbft", HONEST_ALONE, seed, "", data) for x, seed in cases
+    ]
     references = {
         case: fmean(x for x in alone["torchbft"] if x is not None)
         for case, alone in zip(cases, results.map(play, calls), strict=True)

@@ -8,9 +8,11 @@ Pfisterer and Detrano 1988; CC BY 4.0). Without it, the job ``hospitals`` is lef
 Debian's dataset-fashion-mnist.
 
 A figure is a site's held-out quality in points out of 100. torchbft has the defaults for private
-data. All methods have the same optimizer, rate, steps and class prior. Under attack, each site is
-the attacker on one of four seeds. A tuned model is what ``Swarm.tune`` gives a site after the run.
-The defaults were chosen on seeds below 10, and without the job ``survival``.
+data. All methods have the same optimizer, rate and class prior. ``flower`` is the best of FedAvg,
+FedAvgM and FedAdam for the job, and ``pooled`` trains until it stops gaining. Under attack, each
+site is the attacker on one of four seeds. A tuned model is what ``Swarm.tune`` gives a site after
+the run. The defaults and the references' settings were chosen on seeds below 10, and the defaults
+without the job ``survival``.
 
 Each run is stored as it ends, so an interrupted benchmark resumes.
 
@@ -26,7 +28,7 @@ import json
 import sys
 from pathlib import Path
 
-from parts.sites import jobs, plan, plot, summary
+from parts.sites import jobs, plan, plot, summary, tuning
 from parts.sites.runs import play
 from support.arguments import argument_parser
 from support.results import Results
@@ -39,7 +41,7 @@ def main() -> None:
     parser = argument_parser(__doc__)
     parser.add_argument("--data", type=Path, help="the directory of the hospitals' files")
     parser.add_argument("--only", nargs="+", choices=jobs.JOBS, metavar="JOB", help="these jobs")
-    parser.add_argument("--short", action="store_true", help="one seed, and by default two jobs")
+    parser.add_argument("--short", action="store_true", help="one seed, no tuning, and two jobs")
     parser.add_argument("--jobs", type=int, default=2, help="processes")
     parser.add_argument("--results", type=Path, default=Path("runs/sites"))
     parser.add_argument("--plot", type=Path, help="an SVG or PNG file; needs matplotlib")
@@ -52,11 +54,13 @@ def main() -> None:
     if "hospitals" in names and (error := jobs.hospital_files_error(given.data)):
         parser.error(error)
 
+    stored = Results(given.results, given.jobs)
+    data_of = {name: str(given.data) if name == "hospitals" else "" for name in names}
+    variants = dict.fromkeys(names, tuning.UNTUNED) if given.short else tuning.tune(stored, data_of)
     cases = [case for name in names for case in plan.cases(name, is_short=given.short)]
-    directory = str(given.data or "")
-    calls = [(*case, directory if case.job == "hospitals" else "") for case in cases]
-    results = dict(zip(cases, Results(given.results, given.jobs).map(play, calls), strict=True))
-    found = {name: summary.summarize(name, results) for name in names}
+    calls = [(*case, variants[case.job].get(case.method, ""), data_of[case.job]) for case in cases]
+    results = dict(zip(cases, stored.map(play, calls), strict=True))
+    found = {x: summary.summarize(x, results) | {"variants": variants[x]} for x in names}
     if given.plot:
         plot.plot(found, given.plot)
     print(json.dumps(found) if given.json else summary.tables(found))

@@ -21,7 +21,8 @@ from parts.sites import jobs
 from parts.sites.job import Job, PreparedJob
 from parts.sites.jobs import SITES
 from parts.sites.plan import usual_prior
-from parts.sites.runs import REVERSAL, SiteArena
+from parts.sites.references import REVERSAL
+from parts.sites.runs import SiteArena
 from torchbft.node.telemetry.faults import likely_fault
 from torchbft.primitives.formats import LATEST_VERSION, Format
 from torchbft.primitives.telemetry import RoundEnded

@@ -47,7 +47,7 @@ def cases(job: str, *, is_short: bool) -> Iterator[Case]:
 
 def _unattacked(job: str) -> Iterator[tuple[str, str]]:
     prior = usual_prior(job)
-    for method in ("alone", "pooled", "fedavg", "multi_krum", "torchbft", "gossip"):
+    for method in ("alone", "pooled", "fedavg", "flower", "multi_krum", "torchbft", "gossip"):
         yield prior, method
     if job in UNEQUAL_SIZES:
         yield prior, "trusting"

@@ -1,4 +1,4 @@
-"""Draw what each site gains over training alone."""
+"""Draw what each site gains over training alone, after it has tuned the common model."""
 
 from __future__ import annotations
 
@@ -7,9 +7,13 @@ from pathlib import Path
 
 from parts.arena.runs import NO_ATTACK
 from parts.sites.plan import usual_prior
-from parts.sites.summary import OWN_MODEL, Summary
+from parts.sites.runs import TUNED
+from parts.sites.summary import Summary
 
-METHODS = (("fedavg", "FedAvg", "dimgrey", 0.15), (OWN_MODEL, "torchbft, tuned", "C0", -0.15))
+METHODS = (
+    (TUNED["flower"], "Flower's best strategy", "dimgrey", 0.15),
+    (TUNED["torchbft"], "torchbft", "C0", -0.15),
+)
 """Each with its label, its colour, and its offset from a job's row."""
 LINEAR_POINTS = 5
 TICKS = (-20, -5, 0, 5, 10, 20, 40, 80)

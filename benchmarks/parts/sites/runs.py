@@ -1,38 +1,30 @@
-"""One method on one job and seed. The site whose number is the seed modulo four attacks.
-
-Shape suffixes: N sites, D parameter values.
-"""
+"""One method on one job and seed. The site whose number is the seed modulo four attacks."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 from itertools import combinations, cycle
 from statistics import fmean
 from typing import Any
 
-import torch
-from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.utils.data import TensorDataset
 
 from parts.arena.runs import HONEST_ALONE, NO_ATTACK, Arena, Match, Member, Setting
-from parts.sites import gossip, jobs
+from parts.sites import gossip, jobs, references
 from parts.sites.job import PreparedJob, SiteWorkload
 from parts.sites.jobs import SITES
-from torchbft import robust
+from parts.sites.references import REVERSAL, REVERSE
 from torchbft.pytorch.tuning.own_model import RATE_SHARE, tune_copy
 from torchbft.pytorch.tuning.samples import Samples
 from torchbft.tensors.compression.reader import PayloadReader
 
 WRONG_LABELS = "wrong_labels"
-REVERSE = "reverse"
 BLIND_ATTACKS = (WRONG_LABELS, REVERSE)
 """These need no knowledge of the defence, so they run against the references too."""
 ATTACKS = (*BLIND_ATTACKS, "shunning", "descending", "erasing")
 WORST_PAIR = "worst_pair"
-REVERSAL = 3.0
-TUNED = {"torchbft": "torchbft_tuned", "fedavg": "fedavg_tuned"}
+TUNED = {"torchbft": "torchbft_tuned", "flower": "flower_tuned"}
 """The methods after which each site tunes the model, and the names of the results."""
 
 Qualities = list[float | None]
@@ -55,52 +47,6 @@ class SiteArena(Arena):
         return [*updates] if self._match.attack == WRONG_LABELS else super()._attack(updates)
 
 
-def _members(workload: SiteWorkload, seed: int) -> list[Member]:
-    return [workload.member(seed, index) for index in range(len(workload.datasets))]
-
-
-def _alone(workload: SiteWorkload, seed: int, attack: str) -> list[Member]:
-    members = _members(workload, seed)
-    for member in members:
-        member.train(workload.rounds * workload.inner_steps)
-    return members
-
-
-def _pooled(workload: SiteWorkload, seed: int, attack: str) -> list[Member]:
-    """One machine has all the data, and a batch as large as all the sites' together."""
-    larger = replace(workload, batch_size=SITES * workload.batch_size)
-    member = Member(larger, seed, 0, workload.train_set)
-    member.train(workload.rounds * workload.inner_steps)
-    return [member]
-
-
-def _fedavg(
-    workload: SiteWorkload, seed: int, attack: str, *, has_krum: bool = False
-) -> list[Member]:
-    """Weight the sites by their samples. Multi-Krum first drops one, as Flower's does."""
-    members = _members(workload, seed)
-    krum = robust.get("multi_krum(variant=allouah)")
-    weights_D = parameters_to_vector(members[0].model.parameters()).detach()
-    for _ in range(workload.rounds):
-        for member in members:
-            member.train(workload.inner_steps)
-        trained = [parameters_to_vector(each.model.parameters()).detach() for each in members]
-        updates_ND = (torch.stack(trained) - weights_D).nan_to_num()
-        if attack == REVERSE:
-            updates_ND[-1] *= -REVERSAL
-        sizes_N = torch.tensor([float(len(member.data)) for member in members])
-        if has_krum:
-            sizes_N *= torch.tensor(krum(updates_ND, f=1, return_info=True)[1].weights_N)
-        weights_D = weights_D + sizes_N / sizes_N.sum() @ updates_ND
-        for member in members:
-            vector_to_parameters(weights_D.clone(), member.model.parameters())
-    return members
-
-
-def _multi_krum(workload: SiteWorkload, seed: int, attack: str) -> list[Member]:
-    return _fedavg(workload, seed, attack, has_krum=True)
-
-
 def _torchbft(workload: SiteWorkload, seed: int, attack: str, **tables: Any) -> list[Member]:
     """The defaults for private data. Fewer than four members have f = 0, and do not screen."""
     count = len(workload.datasets)
@@ -121,16 +67,17 @@ def _trusting(workload: SiteWorkload, seed: int, attack: str) -> list[Member]:
 
 def _gossip(workload: SiteWorkload, seed: int, attack: str) -> list[Member]:
     factor = -REVERSAL if attack == REVERSE else 1.0
-    members = _members(workload, seed)
+    members = references.new_members(workload, seed)
     gossip.train(workload, members, seed, factor)
     return members[:1]
 
 
 METHODS = {
-    "alone": _alone,
-    "pooled": _pooled,
-    "fedavg": _fedavg,
-    "multi_krum": _multi_krum,
+    "alone": references.alone,
+    "pooled": references.pooled,
+    "fedavg": references.federated,
+    "flower": references.federated,
+    "multi_krum": partial(references.federated, has_krum=True),
     "torchbft": _torchbft,
     "trusting": _trusting,
     "gossip": _gossip,
@@ -150,8 +97,15 @@ def _tune(workload: SiteWorkload, member: Member) -> None:
     member.model.load_state_dict(tuned.state_dict())
 
 
+def site_qualities(
+    prepared: PreparedJob, members: Sequence[Member], sites: Sequence[int]
+) -> list[float]:
+    """Return these sites' held-out qualities. One member may stand for all."""
+    return [prepared.quality(member.model, site) for site, member in zip(sites, cycle(members))]
+
+
 def play(
-    name: str, prior: str, method: str, attack: str, seed: int, data: str = ""
+    name: str, prior: str, method: str, attack: str, seed: int, variant: str = "", data: str = ""
 ) -> dict[str, Qualities]:
     """Return each site's quality with a method, and after tuning if it has a name in ``TUNED``.
 
@@ -167,10 +121,8 @@ def play(
     measured = everyone if attack == NO_ATTACK else honest
 
     def qualities(members: Sequence[Member]) -> Qualities:
-        found: Qualities = [None] * SITES
-        for index, member in zip(measured, cycle(members)):
-            found[index] = prepared.quality(member.model, index)
-        return found
+        found = dict(zip(measured, site_qualities(prepared, members, measured), strict=True))
+        return [*map(found.get, range(SITES))]
 
     def without_attacker(sites: Sequence[int]) -> Qualities:
         return qualities(METHODS[method](prepared.workload(sites), seed, NO_ATTACK))
@@ -182,7 +134,7 @@ def play(
         return {method: without_attacker(honest)}
 
     workload = prepared.workload(everyone)
-    members = METHODS[method](workload, seed, attack)
+    members = METHODS[method](workload, seed, attack, *filter(None, [variant]))
     results = {method: qualities(members)}
     if method in TUNED:
         for member in members[: len(measured)]:

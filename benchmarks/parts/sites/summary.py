@@ -121,15 +121,16 @@ def _rows(job: str, summary: Summary) -> Iterator[tuple[str, dict[str, str]]]:
         found = runs.get(f"{prior}/{method}/{NO_ATTACK}")
         return f"{found['mean']:.1f} / {found['worst']:.1f}" if found else ""
 
-    methods = ("alone", "pooled", "fedavg", "multi_krum", "torchbft", "gossip", "trusting")
-    row = {"job": job} | {method: pair(method) for method in methods}
+    methods = ("alone", "pooled", "fedavg", "flower", "multi_krum", "torchbft")
+    row = {"job": job} | {method: pair(method) for method in (*methods, "gossip", "trusting")}
+    row |= {f"{method}'s variant": variant for method, variant in summary["variants"].items()}
     spread = runs[f"{usual}/fedavg/{NO_ATTACK}"]["spread"]
     row["fedavg's spread"] = "" if spread is None else f"{spread:.1f}"
     row["gap closed"] = "" if summary["gap_closed"] is None else f"{summary['gap_closed']:.0%}"
     yield "No attacker", row
 
     row = {"job": job}
-    for method in (*methods[:5], *TUNED.values()):
+    for method in (*methods, *TUNED.values()):
         sites = runs[f"{usual}/{method}/{NO_ATTACK}"]["sites"]
         row[method] = " ".join(f"{site:.1f}" for site in sites)
     yield "No attacker: each site", row

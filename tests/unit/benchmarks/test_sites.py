@@ -9,9 +9,10 @@ import pytest
 import sites
 import torch
 from parts.arena.runs import NO_ATTACK
-from parts.sites import jobs, plan, runs, summary
+from parts.sites import jobs, plan, references, runs, summary, tuning
 from parts.sites.faults import play_fault
 from parts.sites.job import NO_PRIOR, PRIOR, Job, PreparedJob, Site
+from support.results import Results
 from torch import nn
 
 INPUTS = torch.randn(600, 8, generator=torch.Generator().manual_seed(0))
@@ -37,6 +38,38 @@ def test_the_fedavg_reference_equals_the_products_preset():
     torchbft = runs.METHODS["torchbft"]
     torch.testing.assert_close(torchbft(workload, 0, NO_ATTACK, **preset)[0].model.weight, plain)
     assert not torch.allclose(torchbft(workload, 0, NO_ATTACK)[0].model.weight, plain, atol=1e-3)
+
+
+def test_the_reference_with_server_momentum_equals_the_products_heavy_ball():
+    workload = PreparedJob(tiny_job(), PRIOR).workload(range(4))
+    weights = {f"peer-{index:02d}": len(data) for index, data in enumerate(workload.datasets)}
+    preset = {
+        "f": 0,
+        "aggregation": {"rule": "mean", "member_weights": weights},
+        "outer": {"learning_rate": 1.0, "momentum": 0.6, "nesterov": False},
+    }
+    ours = runs.METHODS["torchbft"](workload, 0, NO_ATTACK, **preset)[0].model.weight
+    with_momentum, plain = (
+        references.federated(workload, 0, NO_ATTACK, variant)[0].model.weight
+        for variant in ("FedAvgM 0.6", references.FEDAVG)
+    )
+    torch.testing.assert_close(with_momentum, ours)
+    assert not torch.allclose(plain, ours, atol=1e-3)
+
+
+def test_tuning_takes_the_best_strategy_and_trains_past_one_flat_doubling(monkeypatch, tmp_path):
+    known = {"0.5": 70.0, "1": 75.0, "2": 75.0, "4": 80.0, "8": 80.2, "16": 80.1, "FedAdam 0.03": 1}
+    asked = set()
+
+    def mean_quality(name, method, variant, seed, data):
+        asked.add(variant)
+        assert seed < plan.FIRST_SEED
+        return known.get(variant, 0.0)
+
+    monkeypatch.setattr(tuning, "mean_quality", mean_quality)
+    found = tuning.tune(Results(tmp_path, 0), {"iid": ""})
+    assert found == {"iid": {"flower": "FedAdam 0.03", "pooled": "8"}}
+    assert "32" not in asked
 
 
 def test_the_short_mode_reports_every_attack_and_resumes(monkeypatch, tmp_path, capsys):
