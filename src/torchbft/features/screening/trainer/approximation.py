@@ -109,10 +109,10 @@ class ApproximateModel:
         factor = self._matrix.updates.dense_factor(spec, outer)
         gradient_T = self._matrix.weighted_sum(spec.name, *(factor * self._weights).to(device))
         even_T = gradient_T
-        factors = outer.momentum, outer.momentum  # a fixed optimizer neither adapts nor fades
+        decay = ahead = outer.momentum  # a fixed optimizer neither adapts nor fades
         if isinstance(outer, AdaptiveOuterSGD):
-            factors = outer.factors(self._agreement, self._base.inner_step)
-            if outer.orthogonalize and outer.nesterov and factors[1] and is_matrix(spec):
+            decay, ahead = outer.factors(self._agreement, self._base.inner_step)
+            if outer.orthogonalize and outer.nesterov and ahead and is_matrix(spec):
                 rare_R = self._matrix.rare_R[self._base.layout.rows[spec.name]]
                 even_T = orthogonalized(gradient_T.view(spec.rows, -1), rare_R).reshape(-1)
         gradient_T = box_of(gradient_T, box)
@@ -122,14 +122,12 @@ class ApproximateModel:
         for span in spans(box.size, block_values(device)):
             gradient_B = gradient_T[span]
             before_B = on_device(before_T[span], device).float()
-            if not factors[1]:  # as in the last round
-                torch.add(before_B, gradient_B, alpha=-outer.lr, out=gradient_B)
-            elif isinstance(outer, AdaptiveOuterSGD):
-                operands = before_B, on_device(momentum_T[span], device), gradient_B, even_T[span]
-                gradient_B.copy_(outer.adaptive_step(*operands, factors)[0])
-            else:
-                momentum_B = on_device(momentum_T[span], device)
-                gradient_B.copy_(outer.step(before_B, momentum_B, gradient_B)[0])
+            if ahead:  # it is 0 in the last round
+                if outer.nesterov:
+                    gradient_B.add_(even_T[span], alpha=ahead)
+                share = ahead * decay if outer.nesterov else ahead
+                gradient_B.add_(on_device(momentum_T[span], device), alpha=share)
+            torch.add(before_B, gradient_B, alpha=-outer.lr, out=gradient_B)
             evict_tensor(before_T[span])
             evict_tensor(momentum_T[span])
         return gradient_T
@@ -171,20 +169,36 @@ def _coefficients(rows_KS: Array, result_S: Array) -> Tensor:
 
 def orthogonalized(matrix_RW: Tensor, skipped_R: Array) -> Tensor:
     """Compute ``orthogonalize.orthogonalized`` in float32, on the matrix's device."""
-    skipped_R1 = torch.from_numpy(skipped_R[:, None]).to(matrix_RW.device)
-    result_RW = matrix_RW.masked_fill(skipped_R1, 0.0)
-    wide = result_RW.t() if len(matrix_RW) > matrix_RW.shape[1] else result_RW
+    if skipped_R.any():
+        skipped_R1 = torch.from_numpy(skipped_R[:, None]).to(matrix_RW.device)
+        result_RW = matrix_RW.masked_fill(skipped_R1, 0.0)
+        _whiten_into_(result_RW, result_RW)
+        return torch.where(skipped_R1, matrix_RW, result_RW, out=result_RW)
+    result_RW = torch.empty_like(matrix_RW)
+    _whiten_into_(result_RW, matrix_RW)
+    return result_RW
+
+
+def _whiten_into_(result_RW: Tensor, matrix_RW: Tensor) -> None:
+    """Whiten each block of rows, or of columns if those are fewer. The two may be one tensor."""
+    is_tall = len(matrix_RW) > matrix_RW.shape[1]
+    wide, target = (matrix_RW.t(), result_RW.t()) if is_tall else (matrix_RW, result_RW)
     full = len(wide) - len(wide) % BLOCK_SIDE
     width = max(block_values(wide.device) // len(wide), 1)
     for rows, side in ((slice(0, full), BLOCK_SIDE), (slice(full, None), len(wide) - full)):
         if len(wide[rows]):
             # In pieces, since a product may copy its operands, and the device has no room for that.
-            pieces = torch.split(torch.unflatten(wide[rows], 0, (-1, side)), width, dim=2)
+            pieces, outputs = (
+                torch.split(torch.unflatten(x[rows], 0, (-1, side)), width, dim=2)
+                for x in (wide, target)
+            )
             gram_GHH = reduce(Tensor.add_, (piece_GHL @ piece_GHL.mT for piece_GHL in pieces))
             mixing_GHH = _whitening(gram_GHH)
-            for piece_GHL in pieces:
-                piece_GHL.copy_(mixing_GHH @ piece_GHL)
-    return torch.where(skipped_R1, matrix_RW, result_RW, out=result_RW)
+            for piece_GHL, output_GHL in zip(pieces, outputs, strict=True):
+                if is_tall:  # a transposing copy would take longer than the product
+                    output_GHL.mT.copy_(piece_GHL.mT @ mixing_GHH.mT)
+                else:
+                    output_GHL.copy_(mixing_GHH @ piece_GHL)
 
 
 def _whitening(gram_GHH: Tensor) -> Tensor:
