@@ -1,7 +1,7 @@
 """Fit the planner's law of learning, check its plans on other models, and measure overlap's merge.
 
     python benchmarks/planner.py fit
-    python benchmarks/planner.py check [gpt-muon llama96 llama48-muon finetuning llama48]
+    python benchmarks/planner.py check [gpt-muon llama96 ...]
     python benchmarks/planner.py merge
 
 Members are honest, and use the rate that is best for one machine with all the data. In ``fit`` and

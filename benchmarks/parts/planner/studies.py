@@ -53,7 +53,13 @@ CHECKED = {
     "llama48-muon": Study("llama48", 1500, 8e-3, uses_muon=True, link="slow"),
     "finetuning": Study("finetuning", 1200, 2e-3, link="slow"),
     "llama48": Study("llama48", 2000, 4e-3, link="home"),
+    "llama128": Study("llama128", 600, 2e-3),
+    "llama80-muon": Study("llama80", 1800, 4e-3, uses_muon=True),
+    "finetuning-muon": Study("finetuning", 1000, 4e-3, uses_muon=True),
+    "gpt": Study("gpt", 1600, 5e-3, link="slow"),
+    "bible32-muon": Study("llama32", 1500, 8e-3, uses_muon=True, link="home"),
 }
+"""The planner's range follows from its errors on these, and in ``pretraining.py``."""
 
 
 class Baseline:

@@ -15,9 +15,10 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-ERROR_FACTOR = 1.55
-"""A speed-up may be so many times above or below its forecast. That is twice the root mean square
-of the errors' logarithms, on the benchmarks' eight jobs that the law was not fitted on."""
+LOW, HIGH = 0.5, 1.4
+"""The range of a speed-up, as multiples of its forecast. It covers the errors on twelve of the
+thirteen jobs of the benchmarks that the law was not fitted on. The other was forecast to gain
+little, and lost more."""
 
 
 @dataclass(frozen=True)

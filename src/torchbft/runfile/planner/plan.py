@@ -12,14 +12,14 @@ from torchbft.primitives.runspec import Outer, RunSpec
 from torchbft.primitives.screening import Screening
 from torchbft.runfile.planner import timing
 from torchbft.runfile.planner.codecs import PLANNED, CodecProfile, profile_of
-from torchbft.runfile.planner.learning import ERROR_FACTOR
+from torchbft.runfile.planner.learning import HIGH, LOW
 from torchbft.runfile.planner.optimizers import ADAMW, OptimizerProfile
 from torchbft.runfile.planner.timing import Job, Schedule
 
 MIN_INNER_STEPS = 5
 """Nothing shorter has been measured."""
 MIN_ROUNDS = 8
-"""The last round has a long trial, and the outer momentum fades over the last three."""
+"""The last round has a trial, and the outer momentum fades over the last three."""
 MAX_ROUNDS = 5000
 ROUNDS_SPACING = 1.05
 """Numbers of rounds that leave steps over are tried only this far apart."""
@@ -89,7 +89,7 @@ class Plan:
     def speedup_range(self) -> tuple[float, float]:
         """What other models may see instead of ``speedup``."""
         most = self.job.members * self.training_share
-        return self.speedup / ERROR_FACTOR, min(self.speedup * ERROR_FACTOR, most)
+        return LOW * self.speedup, min(HIGH * self.speedup, most)
 
     def settings(self) -> dict[str, Any]:
         """Return the schedule as arguments of ``RunSettings``."""

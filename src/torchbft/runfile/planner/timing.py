@@ -24,7 +24,7 @@ OUTER_STEP_NS = 8.0
 """The outer step and the hash of its result."""
 CHECK_NS = 6.0
 """A judge sets its own weights aside, and loads the old model and the candidate."""
-APPROXIMATION_NS = 10.0
+APPROXIMATION_NS = 7.0
 """Besides reading the updates twice, a judge takes an outer step for each model of a trial."""
 MEASURED_THREADS = 2
 STAGE_SECONDS = 0.01
