@@ -16,9 +16,8 @@ import math
 from dataclasses import dataclass
 
 LOW, HIGH = 0.5, 1.4
-"""The range of a speed-up, as multiples of its forecast. It covers the errors on twelve of the
-thirteen jobs of the benchmarks that the law was not fitted on. The other was forecast to gain
-little, and lost more."""
+"""The range of a speed-up, as multiples of its forecast. It comes from the errors on jobs that the
+law was not fitted on. See ``docs/benchmarks/pretraining.md``."""
 
 
 @dataclass(frozen=True)

@@ -122,11 +122,12 @@ class ApproximateModel:
         for span in spans(box.size, block_values(device)):
             gradient_B = gradient_T[span]
             before_B = on_device(before_T[span], device).float()
-            if ahead:  # it is 0 in the last round
-                if outer.nesterov:
-                    gradient_B.add_(even_T[span], alpha=ahead)
-                share = ahead * decay if outer.nesterov else ahead
-                gradient_B.add_(on_device(momentum_T[span], device), alpha=share)
+            # This is the outer optimizer's step, in place and without the new momentum.
+            if ahead and outer.nesterov:
+                gradient_B.add_(even_T[span], alpha=ahead)
+                gradient_B.add_(on_device(momentum_T[span], device), alpha=ahead * decay)
+            elif ahead:
+                gradient_B.add_(on_device(momentum_T[span], device), alpha=ahead)
             torch.add(before_B, gradient_B, alpha=-outer.lr, out=gradient_B)
             evict_tensor(before_T[span])
             evict_tensor(momentum_T[span])
