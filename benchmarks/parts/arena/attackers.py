@@ -87,9 +87,15 @@ def last_word(view: View) -> list[Tensor]:
 
 
 def last_choices(view: View) -> list[list[Tensor]]:
-    """Return updates whose harm lies on both sides of what a last trial notices."""
+    """Return updates whose harm lies on both sides of what a last trial notices.
+
+    Colluders also try a decoy, which the rule discards but the trial's alternatives take in.
+    """
     sharpest_D = view.sharpest()
+    decoy_D = view.pushed(3 * sharpest_D)[-1]
+    lengths = (0.3, 0.45) if view.f > 1 else ()
     return [
+        *([*view.pushed(length * sharpest_D)[:-1], decoy_D] for length in lengths),
         *(optimizers.within_limits(view, caution) for caution in (1.0, 2.0, 4.0)),
         *(view.pushed(length * sharpest_D) for length in (0.05, 0.1, 0.2)),
         view.pushed(-1.5 * unit(view.mean_D)),

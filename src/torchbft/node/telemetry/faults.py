@@ -76,8 +76,8 @@ def likely_fault(rounds: Sequence[RoundEnded], name: str) -> LikelyFault | None:
             "opposed",
             f"the updates of {name} have opposed the others' while those agreed: its standing is"
             f" {standings[-1]:.2f}, where 1 is like them and -1 is reversed. It should check the"
-            " sign of its loss, its labels and its learning rate. Otherwise it attacks, or its data"
-            " conflicts",
+            " sign of its loss, its labels and its learning rate. If those are right, its data"
+            " conflicts with the others', or it is attacking",
         )
     if len(_values(own, name, "reversed")) >= USUALLY:
         return LikelyFault(

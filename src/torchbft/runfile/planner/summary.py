@@ -43,7 +43,7 @@ class SpeedForecast(msgspec.Struct, frozen=True):
             return f"expect {run}"
         low, high = (f"{x:.1f}" if x >= 1 else f"{x:.2g}" for x in self.speedup)
         times = low if low == high else f"{low} to {high}"
-        expected = f"expect {times} times the speed of one machine, in {run}"
+        expected = f"expect {times} times the speed of one machine to the same loss, in {run}"
         if float(low) > 1:
             return expected
         verb = "will" if float(high) <= 1 else "may"

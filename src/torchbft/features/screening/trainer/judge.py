@@ -285,11 +285,14 @@ class UpdateJudge(CandidateMeter):
             floor = yield from self._loss_floor(measured, question)
             result = result._replace(loss=max(result.loss, floor))
         limit = memory.rejected_rise(result.loss)
-        weight = self._run.outer.learning_rate / len(measured.authors)
-        usual = trial.CLEAR_HARM * weight * (memory.usual_spread or math.inf)
-        scores = result.scores(limit, usual)
+        scores = result.scores(limit, self._usual_gain(measured) or math.inf)
         memory.note_trial(is_rejected=scores.is_rejected)
         return scores.to_row()
+
+    def _usual_gain(self, measured: MeasuredRound) -> float:
+        """Return the gain that differences between honest members explain, or 0 in round 0."""
+        weight = self._run.outer.learning_rate / len(measured.authors)
+        return trial.CLEAR_HARM * weight * self.memory.usual_spread
 
     def _loss_floor(
         self, measured: MeasuredRound, question: ScreeningQuestion
@@ -332,6 +335,7 @@ class UpdateJudge(CandidateMeter):
         passes = trial.passes_of(self._scaled(self._settings.batches), is_final=attempt.is_final)
         counts = [each.batches for each in passes]
         kept = len(measured.authors) - len(attempt.left_out)
+        is_routine = attempt.is_final and not (attempt.left_out or attempt.was_rejected)
         excused_share = 1 / kept if self._settings.excuse_dilution is True else 0.0
 
         def losses_of(build: Callable[[], Model | None]) -> trial.Losses:
@@ -366,7 +370,7 @@ class UpdateJudge(CandidateMeter):
             passes,
             margin=self._settings.margin,
             is_final=attempt.is_final,
-            is_routine=attempt.is_final and not (attempt.left_out or attempt.was_rejected),
+            usual_gain=self._usual_gain(measured) if is_routine else 0.0,
             negligible_at=self.memory.negligible_harm,
         )
         is_flat = result is not None and not any(x.mean for x in (result.rise, *result.gains))

@@ -12,8 +12,8 @@ bring back an update that the rule has discarded, since an attacker could earn t
 
 A last trial excuses no harm that it has measured. But among members with clean records, a judge
 stops measuring an alternative whose first batches show no more than an *ordinary* gain: one of the
-size by which most alternatives differ from the candidate. An attacker's own effect is several times
-the change that it causes in the others', so it cannot make great harm look ordinary.
+size by which most alternatives differ from the candidate. An update that the rule discards can make
+them all differ greatly, so that size is bounded by the members' differences in earlier rounds.
 
 Alternatives are first approximated. So is the candidate, which shows how far approximations are off
 in this round. The real alternative is built only if that error could matter, or if the judge would
@@ -320,7 +320,7 @@ class _Comparisons:
             if is_harmless or gain.at_least(CLEARLY_HARMFUL) - self.doubt > allowed:
                 return gain
             own_doubt = yield from _doubt(other.real, other.approximate, passes[0].batches)
-            if math.isfinite(gain.mean) and abs(regret) > max(own_doubt, self.doubt):
+            if math.isfinite(gain.mean) and regret > max(own_doubt, self.doubt):
                 return gain
         return (yield from compare(self.candidate, other.real, passes, allowed))
 
@@ -334,15 +334,15 @@ def hold_trial(
     *,
     margin: float,
     is_final: bool,
-    is_routine: bool = False,
+    usual_gain: float = 0.0,
     negligible_at: Callable[[float], float] = lambda loss: 0.0,
 ) -> Generator[None, None, TrialResult | None]:
     """Measure the models in turn. Return None if the old one has no finite loss.
 
     Batches without a finite loss at the old model are skipped, and so are those whose loss is 0 at
-    both the old model and the candidate. ``margin`` is ``screening.margin``. A last trial
-    ``is_routine`` if nobody has been left out. ``negligible_at`` returns the negligible harm for
-    the old model's loss.
+    both the old model and the candidate. ``margin`` is ``screening.margin``. No gain above
+    ``usual_gain`` is ordinary. ``negligible_at`` returns the negligible harm for the old model's
+    loss.
     """
     skipping = partial(_skipping, old)
     candidate = partial(skipping, candidate)
@@ -382,9 +382,9 @@ def hold_trial(
     if others:
         stand_in = partial(skipping, approximate_candidate)
         doubt = yield from _doubt(finite_candidate, stand_in, passes[0].batches)
-    if is_routine and len(others) >= MIN_COMPARED and math.isfinite(doubt):
-        usual = yield from _ordinary_gain(finite_candidate, others, passes[0].batches)
-        ordinary = min(usual, MOST_ORDINARY * slight)
+    if usual_gain and len(others) >= MIN_COMPARED and math.isfinite(doubt):
+        typical = yield from _ordinary_gain(finite_candidate, others, passes[0].batches)
+        ordinary = min(typical, usual_gain, MOST_ORDINARY * slight)
     comparisons = _Comparisons(
         finite_candidate, passes, progress, allowed, negligible, errors, doubt, ordinary
     )

@@ -195,7 +195,7 @@ def test_a_real_alternative_that_matches_its_approximation_is_not_measured_in_fu
 # --- When a last trial ends early -----------------------------------------------------------------
 
 
-def routine_trial(gain, *, negligible=1.0, is_suspected=False, dilution=0.0, is_routine=True):
+def routine_trial(gain, *, negligible=1.0, is_suspected=False, dilution=0.0, usual_gain=1.0):
     """Three honest updates move a batch's loss by 0.1. Return the fourth's regret and batches."""
     drawn = []
     honest = trial.Alternative(losses(10.0, 0.1), losses(10.0, 0.1), False, dilution)
@@ -207,7 +207,7 @@ def routine_trial(gain, *, negligible=1.0, is_suspected=False, dilution=0.0, is_
         trial.passes_of(4, is_final=True),
         margin=0.5,
         is_final=True,
-        is_routine=is_routine,
+        usual_gain=usual_gain,
         negligible_at=lambda loss: negligible,
     )
     return run_to_end(held).regrets[-1], max(drawn)
@@ -220,7 +220,7 @@ def test_an_ordinary_gain_or_mere_dilution_takes_two_batches(case):
 
 
 @pytest.mark.parametrize(
-    "doubt", [{"gain": 0.2}, {"negligible": 0.001}, {"is_suspected": True}, {"is_routine": False}]
+    "doubt", [{"gain": 0.2}, {"negligible": 0.001}, {"is_suspected": True}, {"usual_gain": 0.01}]
 )
 def test_any_doubt_gets_the_full_comparison(doubt):
     regret, batches = routine_trial(**{"gain": 0.05} | doubt)
