@@ -1,7 +1,7 @@
 """Fit the planner's law of learning, check its plans on other models, and measure overlap's merge.
 
     python benchmarks/planner.py fit
-    python benchmarks/planner.py check [gpt-muon llama96 ...]
+    python benchmarks/planner.py check [llama112 gpt-muon ...]
     python benchmarks/planner.py merge
 
 Members are honest, and use the rate that is best for one machine with all the data. In ``fit`` and
@@ -23,7 +23,7 @@ import json
 from pathlib import Path
 
 from parts.planner import check, fit, merge
-from parts.planner.studies import CHECKED, FITTED
+from parts.planner.studies import CHECKED, FITTED, RANGED
 from support.arguments import argument_parser
 from support.host import Host
 from support.results import Results
@@ -41,7 +41,7 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--out", type=Path, default=Path("runs/planner"))
     options = parser.parse_args()
-    known = FITTED | CHECKED
+    known = FITTED | RANGED | CHECKED
     if unknown := [name for name in options.models if name not in known]:
         parser.error(f"the models are {', '.join(known)}, got {unknown[0]!r}")
     defaults = {"fit": FITTED, "check": CHECKED, "merge": ("llama32", "llama64")}

@@ -24,8 +24,11 @@ CELLS = (
     (30, COMPACT, 1.0),
     (120, COMPACT, 0.7),
     (30, TWO_BITS, 0.35),
+    (30, TWO_BITS, 0.85),
     (120, TWO_BITS, 0.7),
+    (30, FIFTHS, 0.85),
     (40, FIFTHS, 0.0),
+    (60, FIFTHS, 0.85),
     (120, FIFTHS, 0.7),
 )
 """The rounds, the codec, and the share of a round that is a head start."""

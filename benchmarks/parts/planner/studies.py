@@ -47,7 +47,7 @@ FITTED = {
     "muon32": Study("llama", 2400, 8e-3, uses_muon=True),
     "muon64": Study("llama64", 840, 4e-3, uses_muon=True),
 }
-CHECKED = {
+RANGED = {
     "gpt-muon": Study("gpt", 800, 2e-2, uses_muon=True),
     "llama96": Study("llama96", 1500, 2e-3),
     "llama48-muon": Study("llama48", 1500, 8e-3, uses_muon=True, link="slow"),
@@ -60,6 +60,14 @@ CHECKED = {
     "bible32-muon": Study("llama32", 1500, 8e-3, uses_muon=True, link="home"),
 }
 """The planner's range follows from its errors on these, and in ``pretraining.py``."""
+CHECKED = {
+    "llama112": Study("llama112", 1200, 1e-3, link="slow"),
+    "llama96-muon": Study("llama96", 1000, 8e-3, uses_muon=True, link="slow"),
+    "long-finetuning": Study("finetuning", 2400, 2e-3),
+    "llama80": Study("llama80", 2400, 2e-3, link="home"),
+    "long-gpt-muon": Study("gpt", 2400, 2e-2, uses_muon=True),
+}
+"""Neither the law nor the range rests on these."""
 
 
 class Baseline:

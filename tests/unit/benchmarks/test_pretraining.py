@@ -177,7 +177,7 @@ def test_a_check_takes_the_clock_from_the_members():
                 return [{"loss": 2.0, "seconds": each} for each in seconds]
             return [{"loss": 2.0 * 1000 / getattr(trial, "steps", 1)} for (trial,) in calls]
 
-    study = replace(studies.CHECKED["llama96"], steps=1000)
+    study = replace(studies.RANGED["llama96"], steps=1000)
     (row,) = check.measure(Stored(), {"tiny": study}, [0])["rows"]
     speedups = {"no overlap" in cell["settings"]: cell["speedup"] for cell in row["cells"]}
     assert speedups == pytest.approx({False: 2.0, True: 1.0})

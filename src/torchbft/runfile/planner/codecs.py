@@ -64,7 +64,7 @@ TWO_BITS = CodecProfile(
     receive_ns=0.9,
     aggregate_ns=2.7,
     judge_ns=0.8,
-    round_worth=0.99,
+    round_worth=0.95,
     outer_rate=1.15,
 )
 """Every value with two bits. Quantising shrinks an update by an eighth, which the rate makes up."""
@@ -75,8 +75,8 @@ MASK = CodecProfile(
     receive_ns=0.2,
     aggregate_ns=0.2,
     judge_ns=0.2,
-    round_worth=0.2,
-    stale_weight=0.18,
+    round_worth=0.23,
+    stale_weight=0.52,
     least_rounds=4 * LEAST_TURNS,
     outer_rate=None,
 )
@@ -84,7 +84,7 @@ FIFTHS = replace(
     MASK,
     name="mask:parts=5,bits=1,keep=0.8,decay=0.8,dense=256",
     bits=0.2125,
-    least_rounds=5 * LEAST_TURNS,
+    least_rounds=60,  # with Muon, 30 can teach less than one machine learns
     outer_rate=2.2,
 )
 """A fifth of the values with one bit each, which is 150 times less than float32.

@@ -42,14 +42,14 @@ class OptimizerProfile:
 
 ADAMW = OptimizerProfile(
     "adamw",
-    LearningLaw(member_worth=2.0, half_rounds=8.0, staleness_cost=1.5, memory_steps=5.6),
+    LearningLaw(member_worth=1.8, half_rounds=8.6, staleness_cost=1.4, memory_steps=4.5),
     momentum=0.9,
     short_momentum=0.9,
 )
 """It also stands for every optimizer that has no profile."""
 MUON = OptimizerProfile(
     "muon",
-    LearningLaw(member_worth=1.02, half_rounds=6.5, staleness_cost=3.1),
+    LearningLaw(member_worth=0.94, half_rounds=7.1, staleness_cost=2.7),
     momentum=0.8,
     short_momentum=0.6,
 )
