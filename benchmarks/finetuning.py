@@ -5,8 +5,9 @@
     python benchmarks/finetuning.py --workloads minilm --methods torchbft int8 --seeds 1 --untuned
 
 The references are one site alone, one machine with pooled data, and Flower. They get the best of a
-few learning rates and server momenta, chosen on IID data and seed 1. One site alone, and the
-strategies of Flower that lose on that seed, run on no other. torchbft has its defaults, and the
+few learning rates and server momenta, chosen on IID data and seed 1. ``pooled`` takes twice a
+member's steps, and ``converged`` goes on until it stops gaining. That one, one site alone, and the
+strategies of Flower that lose on seed 1 run on no other seed. torchbft has its defaults, and the
 learning rate of the one machine. In ``resnet-long`` it plans its rounds from the stated job.
 
 Seconds are CPU time per member, without loading the model and evaluating it. ``elapsed`` is wall
@@ -35,15 +36,15 @@ from pathlib import Path
 
 from parts.arena.workloads import Workload
 from parts.finetuning import flower, members, summary
-from parts.finetuning.sites import Case, Row, one_machine
+from parts.finetuning.sites import Case, Row, one_machine, until_converged
 from parts.finetuning.workers import Workers, serve
 from parts.finetuning.workloads import PRETRAINED, WORKLOADS
 from support.arguments import argument_parser
 from support.host import Host
 
-ALONE = ("pooled", "one_site")
+ALONE = {"pooled": one_machine, "one_site": one_machine, "converged": until_converged}
 METHODS = {
-    **dict.fromkeys(ALONE, one_machine),
+    **ALONE,
     **dict.fromkeys(flower.STRATEGIES, flower.train),
     **dict.fromkeys(members.OPTIONS, members.train),
 }
@@ -108,7 +109,7 @@ class StoredRuns:
 
     def _is_contender(self, case: Case) -> bool:
         if case.method not in flower.STRATEGIES:
-            return case.seed == TUNING_SEED or case.method != "one_site"
+            return case.seed == TUNING_SEED or case.method not in ("one_site", "converged")
         if case.method not in _strategies(case):
             return False
         return case.seed == TUNING_SEED or case.method == self._best_strategy(case)
@@ -135,7 +136,7 @@ class StoredRuns:
 
 def _stored_as(case: Case) -> Case:
     """Pooled data is the same for every split."""
-    return replace(case, alpha=0.0) if case.method == "pooled" else case
+    return replace(case, alpha=0.0) if case.method in ("pooled", "converged") else case
 
 
 def _strategies(case: Case) -> list[str]:

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DataLoader, TensorDataset
 
 from parts.arena.workloads import Workload, loss
@@ -22,6 +23,10 @@ SITES = 4
 ATTACKER = SITES - 1
 REVERSAL = 3.0
 """The attacker sends minus so many times its update."""
+PLATEAUS = 2
+RATE_CUT = 0.2
+LEAST_GAIN = 0.002
+"""A smaller share of the quality counts as no gain."""
 
 Row = dict[str, float]
 """The quality after a round, and the seconds up to then."""
@@ -71,7 +76,7 @@ class Site:
         torch.manual_seed(self._seed)
         self._is_attacker = case.is_attacked and index == ATTACKER
         self._start: list[Tensor] = []
-        self._steps = 0
+        self.steps = 0
         self._own_batches = self.batches()
         self.rows: list[Row] = []
         self._seconds = dict.fromkeys(("training", "judging", "evaluating"), 0.0)
@@ -103,8 +108,8 @@ class Site:
             self.optimizer.zero_grad()
             loss(self.model, batch).backward()
             self.optimizer.step()
-        self._steps += 1
-        if self._is_attacker and self._steps % self.work.inner_steps == 0:
+        self.steps += 1
+        if self._is_attacker and self.steps % self.work.inner_steps == 0:
             for parameter, start in zip(self._trained, self._start, strict=True):
                 parameter.data.lerp_(start, 1 + REVERSAL)
             self._start = []
@@ -145,6 +150,24 @@ def one_machine(case: Case, work: Workload) -> list[Row]:
         site.train_round()
         site.record()
     return site.rows
+
+
+def until_converged(case: Case, work: Workload) -> list[Row]:
+    """Train on all the data until it stops gaining, and return only the best row.
+
+    Two evaluations without a gain lower the rate. The second such plateau ends the run.
+    """
+    site = Site(case, work, None)
+    mode, best = ("max", max) if work.is_accuracy else ("min", min)
+    plateau = ReduceLROnPlateau(site.optimizer, mode, RATE_CUT, patience=1, threshold=LEAST_GAIN)
+    rates = {*plateau.get_last_lr()}
+    while len(rates) <= PLATEAUS:
+        for _ in range(2 * work.rounds):
+            site.train_round()
+        site.record(steps=site.steps)
+        plateau.step(site.rows[-1]["quality"])
+        rates.update(plateau.get_last_lr())
+    return [best(site.rows, key=lambda row: row["quality"])]
 
 
 def in_processes(functions: Sequence[Callable[[], Any]]) -> list[Any]:

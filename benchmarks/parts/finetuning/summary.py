@@ -13,6 +13,7 @@ CPU_PARTS = ("training", "judging", "exchange", "node")
 SMOOTHED_ROUNDS = 3
 LABELS = {
     "pooled": "One machine with all the data",
+    "converged": "One machine, once it stops gaining",
     "one_site": "One site alone",
     "FedAvg": "Flower, FedAvg",
     "FedAvgM": "Flower, FedAvgM",
@@ -93,10 +94,11 @@ def plot(curves: Curves, path: Path) -> None:
             colour = colours.setdefault(method, f"C{len(colours)}")
             points = [*map(cpu_seconds, rows)], [row["quality"] for row in rows]
             label = name.replace(method, LABELS.get(method, method))
-            axes.plot(*points, ".--" if is_attacked else ".-", color=colour, label=label)
-        target = final_score(methods["pooled"])
-        axes.axhline(abs(target), color="grey", linestyle=":")
-        quality = "Accuracy in %" if target > 0 else "Loss"
+            if method == "converged":  # its time would dwarf the others'
+                axes.axhline(rows[0]["quality"], color=colour, linestyle=":", label=label)
+            else:
+                axes.plot(*points, ".--" if is_attacked else ".-", color=colour, label=label)
+        quality = "Accuracy in %" if final_score(methods["pooled"]) > 0 else "Loss"
         axes.set(title=setting, xlabel="CPU seconds per member", ylabel=quality)
         axes.legend(fontsize="small")
     with rc_context({"svg.fonttype": "none"}):

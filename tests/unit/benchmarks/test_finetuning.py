@@ -1,11 +1,13 @@
 """The fine-tuning benchmark's attacker, its choice of settings, and its seconds to a target."""
 
+from dataclasses import replace
+
 import finetuning
 import pytest
 import torch
 from parts.arena.workloads import Workload
 from parts.finetuning import summary
-from parts.finetuning.sites import ATTACKER, Case, Site
+from parts.finetuning.sites import ATTACKER, Case, Site, one_machine, until_converged
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -23,6 +25,14 @@ def test_only_the_attacker_reverses_its_update(index, factor):
         return site.model.weight - before
 
     torch.testing.assert_close(update(True), factor * update(False))
+
+
+def test_the_converged_reference_trains_on_until_it_stops_gaining():
+    work = replace(TINY, learning_rate=0.03)
+    short = one_machine(Case("tiny", 0.0, "pooled", 0), work)[-1]
+    (best,) = until_converged(Case("tiny", 0.0, "converged", 0), work)
+    assert best["quality"] > short["quality"] + 10
+    assert best["steps"] > 2 * work.rounds * work.inner_steps
 
 
 def curve(seconds, *scores):
