@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -32,6 +32,11 @@ _LOAD_WITH = {
     " embeddings that the training did",
     "dcp": "torch.distributed.checkpoint.load(model.state_dict(), checkpoint_id={weights!r})",
 }
+_OVERRIDDEN_BY = {
+    "config.json": ("adapter_config.json",),
+    "tokenizer_config.json": ("chat_template.*", "additional_chat_templates/*"),
+}
+"""For an exported file, the other files with which transformers would change its meaning."""
 
 
 class ExportFormat(StrEnum):
@@ -123,6 +128,7 @@ def export(
     if not force and (existing := [p for p in (*_files(targets, is_dcp), *texts) if p.exists()]):
         hint = "choose another --out, or add --force"
         raise ConfigError("already exists", code="output-exists", where=str(existing[0]), hint=hint)
+    _check_no_leftovers(texts)
     with report_if_slow(f"writing {weights}"):
         every = [part for _, part in _parts(out, config)]
         models = {
@@ -197,6 +203,19 @@ def _load_hints(
 def _contents(config: ModelConfig) -> dict[str, bytes]:
     """Return a directory's files, apart from the weights."""
     return config.companions | {name: text.encode() for name, text in config.files.items()}
+
+
+def _check_no_leftovers(written: Collection[Path]) -> None:
+    """Raise ConfigError if a file of an earlier model would be loaded together with this export."""
+    for path in written:
+        for pattern in _OVERRIDDEN_BY.get(path.name, ()):
+            if leftovers := set(path.parent.glob(pattern)).difference(written):
+                raise ConfigError(
+                    "is not part of this export, but from_pretrained would apply it",
+                    code="output-exists",
+                    where=str(min(leftovers)),
+                    hint="move that file away, or choose another --out",
+                )
 
 
 def _unfinished_error(ledger: SignedLedger, choice: RoundChoice) -> HaltError:

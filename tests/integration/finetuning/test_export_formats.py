@@ -13,6 +13,7 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
+import tiny_models
 from exporting import outputs, pretend_signed
 from torchbft.pytorch.export.model_config import MODEL_CONFIG, load_model_config, save_model_config
 from torchbft.tensors.files import tensor_file
@@ -140,6 +141,27 @@ def test_the_config_of_most_members_is_used(trained, torchbft, tmp_path, transfo
         "one is damaged, one differs, none is signed"
     )
     assert transformers.AutoConfig.from_pretrained(tmp_path / "export").layer_norm_epsilon == 1e-5
+
+
+@pytest.mark.parametrize(
+    "name", ["adapter_config.json", "chat_template.jinja", "additional_chat_templates/tools.jinja"]
+)
+def test_an_export_is_not_mixed_with_an_earlier_models_files(
+    trained, torchbft, tmp_path, transformers, tiny_gpt2, name
+):
+    model = transformers.AutoModelForCausalLM.from_pretrained(tiny_gpt2)
+    trained(model)
+    save_model_config(model, tmp_path / "peers/a", tokenizer=tiny_models.tokenizer(None))
+    leftover = tmp_path / "export" / name
+    leftover.parent.mkdir(parents=True)
+    leftover.write_text("earlier")
+    ran = torchbft("export", tmp_path, "--force")
+    assert ran.code == 2
+    assert name in ran.err
+    assert leftover.read_text() == "earlier"
+    leftover.unlink()
+    assert torchbft("export", tmp_path, "--force").code == 0
+    assert torchbft("export", tmp_path, "--force").code == 0, "its own files are no leftovers"
 
 
 def test_a_plain_model_removes_the_config_of_an_earlier_model(tmp_path, transformers, tiny_gpt2):
