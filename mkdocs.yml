@@ -24,6 +24,7 @@ nav:
       - tutorials/pretraining.md
       - guides/planning.md
       - tutorials/consortium.md
+      - tutorials/chat-model.md
       - guides/different-data.md
       - guides/finetuning.md
       - guides/screening.md
