@@ -11,7 +11,7 @@ from torchbft.cli.main import main
 from torchbft.primitives.runspec import dump_run, load_run, parse_run
 from torchbft.verify.run import verify
 
-VERSIONS = (4, 5, 6, 7)
+VERSIONS = (4, 5, 6, 7, 8)
 RUNS = (
     *("public", "chain", "loop", "sites", "sharded", "private"),
     *("rollouts", "trainer", "lightning", "gossip"),
@@ -19,7 +19,9 @@ RUNS = (
 LATER_RUNS = (
     *((5, "relayed"), (6, "relayed"), (6, "planned")),
     *((7, "relayed"), (7, "planned"), (7, "masked")),
+    *((8, "relayed"), (8, "planned"), (8, "masked"), (8, "uneven")),
 )
+RECEIPTS = ("chat", "stream", "completion", "embedding")
 
 verify_once = cache(verify)
 
@@ -98,8 +100,9 @@ def test_screening_drops_the_updates_that_version_4_dropped(shared_run, name, ha
     assert ("m3" in verdict.summaries["screening"].dropped) == has_drops
 
 
-@pytest.mark.parametrize("version", VERSIONS[1:])
-@pytest.mark.parametrize("name", ["chat", "stream", "completion", "embedding"])
+@pytest.mark.parametrize(
+    ("version", "name"), [*product(VERSIONS[1:], RECEIPTS), (8, "json"), (8, "tool")]
+)
 def test_a_receipt_verifies_for_its_own_request_only(stored_run, version, name):
     path = stored_run(f"v{version}-receipts") / f"{name}.json"
     command = ["verify-receipt", str(path), "--run", str(path.with_suffix(".toml"))]

@@ -20,8 +20,9 @@ SIGNED_UNTIL_VERSION_4 = {"screen", "screen-timeout"}
         (5, ("public", "chain", "sites", "relayed", "trainer"), SIGNED_UNTIL_VERSION_4),
         (6, ("public", "chain", "sites", "relayed", "trainer"), SIGNED_UNTIL_VERSION_4),
         (7, ("public", "chain", "sites", "relayed", "trainer"), SIGNED_UNTIL_VERSION_4),
+        (8, ("public", "chain", "sites", "relayed", "trainer"), SIGNED_UNTIL_VERSION_4),
     ],
-    ids=["v3", "v4", "v5", "v6", "v7"],
+    ids=["v3", "v4", "v5", "v6", "v7", "v8"],
 )
 def test_the_ledgers_replay_and_hold_every_kind_of_statement(
     stored_run, version, real_runs, unused

@@ -82,6 +82,7 @@ def loop(name):
     plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
     schedulers = [scheduler, plateau]
     swarm = torchbft.join("run.toml", model, optimizer, schedulers, name=name, private=True)
+    swarm.score_with(lambda model, batch: cross_entropy(model(batch[0]), batch[1]))
 
     @swarm.on_round
     def step_schedulers(*_):
@@ -155,6 +156,20 @@ def pretrainer(name):
     return swarm, first
 
 
+def uneven(name):
+    """Train an embedding, of which m2 uses eight times as many rows as the others."""
+    model = portable(nn.Sequential(nn.EmbeddingBag(2048, 64), nn.Linear(64, 2)))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    swarm = torchbft.join("run.toml", model, optimizer, name=name, private=True)
+    rows = 2048 if name == "m2" else 256
+    tokens = torch.randint(rows, (len(LABELS), 64))
+    for batch in swarm.batches(TensorDataset(tokens, LABELS)):
+        optimizer.zero_grad()
+        Points().loss(model, batch, None).backward()
+        optimizer.step()
+    return swarm, {}
+
+
 def sharded(name):
     """Train as an FSDP2 job under torchrun, and otherwise as one process."""
     model, group = Points().build_model(), None
@@ -204,6 +219,18 @@ def llama():
     return portable(transformers.LlamaForCausalLM(config))
 
 
+def tokenizer():
+    import tokenizers
+    import transformers
+
+    letters = {letter: index for index, letter in enumerate("abcdefghijklmnop")}
+    return transformers.PreTrainedTokenizerFast(
+        tokenizer_object=tokenizers.Tokenizer(tokenizers.models.BPE(letters, [])),
+        pad_token="p",
+        chat_template="{% for message in messages %}{{ message.content }}{% endfor %}",
+    )
+
+
 def trainer(name):
     """Train the head of the 4-bit model in ``base``."""
     import transformers
@@ -216,7 +243,9 @@ def trainer(name):
     callback = SwarmCallback("run.toml", name=name)
     arguments = transformers.TrainingArguments("out", logging_steps=4, save_strategy="no")
     data = [{"input_ids": row, "labels": row} for row in TOKENS]
-    own = transformers.Trainer(model, arguments, train_dataset=data, callbacks=[callback])
+    own = transformers.Trainer(
+        model, arguments, train_dataset=data, processing_class=tokenizer(), callbacks=[callback]
+    )
     own.remove_callback(transformers.ProgressCallback)
     own.train()
     return callback.swarm, {"first_logged_step": own.state.log_history[0]["step"]}
@@ -259,7 +288,7 @@ def lightning(name):
 
 if __name__ == "__main__":
     torch.manual_seed(0)
-    functions = (loop, site, pretrainer, sharded, private, trainer, lightning)
+    functions = (loop, site, pretrainer, uneven, sharded, private, trainer, lightning)
     scripts = {each.__name__: each for each in functions}
     swarm, extra = scripts[sys.argv[1]](sys.argv[2])
     print(json.dumps({"status": swarm.over.status, "root": swarm.state.root().hex(), **extra}))

@@ -34,13 +34,14 @@ from torchbft.primitives.runspec import LATEST_VERSION, dump_run, load_run
 from torchbft.primitives.screening import Screening
 from torchbft.report.run_view import load_run_view
 from torchbft.runfile.planner.codecs import FIFTHS, TWO_BITS
+from torchbft.sim.round.adversaries import ATTACKERS
 from torchbft.sim.round.feature_fuzz import FeatureFuzzer, fuzzable
 from torchbft.sim.round.harness import RoundHarness, simulated_run
 from torchbft.storage.wal import AppendLog
 
 DATA = Path(__file__).resolve().parents[1] / "data"
 CLI = "-m torchbft.cli.main"
-SEEDS = 25
+SEEDS = 50
 SECONDS = 600
 
 
@@ -190,7 +191,7 @@ def sites():
         for name in ("m0", "m1", "m3"):
             cli(f"members run.toml replace successor/m2.request.toml --name {name}")
         wait_until(has_ended(7), processes)
-        assert any(Path("peers/m2").glob("keep-average-*")), "the successor has trained"
+        assert any(Path("peers/m2").glob("optimizer-*")), "the successor has trained"
 
 
 def relayed():
@@ -220,6 +221,16 @@ def masked():
     """The codec for home links, with the rule for shared data."""
     found(24440, f"--task member.py:Points --codec {FIFTHS.name}", rounds=12)
     with running(joining("Points")) as processes:
+        wait_until(has_ended(6), processes)
+
+
+def uneven():
+    """m3 is so slow that it ends its rounds early, and m2 sends only what fits."""
+    found(24450, "--private --no-screening", rounds=12)
+    with (
+        running("member.py uneven", MEMBERS[3:], STEP_SECONDS="2"),
+        running("member.py uneven", MEMBERS[:3], STEP_SECONDS="0.5") as processes,
+    ):
         wait_until(has_ended(6), processes)
 
 
@@ -272,12 +283,18 @@ def receipts():
 
     chat = {"messages": [{"role": "user", "content": "Name a colour."}], "max_tokens": 6}
     sampled = {"prompt": "One, two,", "max_tokens": 6, "temperature": 0.8, "seed": 1, "logprobs": 2}
+    colour = {"type": "object", "properties": {"name": {"enum": ["red"]}}, "required": ["name"]}
+    schema = {"type": "json_schema", "json_schema": {"name": "colour", "schema": colour}}
+    tool = {"type": "function", "name": "paint", "parameters": colour}
+    calling = {"input": "Paint it.", "tools": [tool], "tool_choice": "required"}
     client = openai.OpenAI(base_url="http://127.0.0.1:24370/v1", api_key="unused", max_retries=60)
     requests = {
         "HuggingFaceTB/SmolLM2-135M-Instruct": {
             "chat": (client.chat.completions, chat),
             "stream": (client.chat.completions, chat | {"stream": True}),
             "completion": (client.completions, sampled),
+            "json": (client.chat.completions, chat | {"response_format": schema, "max_tokens": 24}),
+            "tool": (client.responses, calling | {"max_output_tokens": 48}),
         },
         "sentence-transformers/all-MiniLM-L6-v2": {
             "embedding": (client.embeddings, {"input": "a"})
@@ -309,8 +326,18 @@ def hurried_stop():
     return harness
 
 
+def double_vote():
+    """Return a simulation in which the others submit evidence against d."""
+    run = simulated_run("abcd", rounds=3, version=LATEST_VERSION)
+    harness = RoundHarness(run, byzantine={"d": ATTACKERS["ledger/double-voter"](b"seed", ("d",))})
+    harness.start()
+    assert harness.cluster.run(SECONDS, lambda: {*"abc"} <= {*harness.finished})
+    return harness
+
+
 def simulations():
     yield "stop", hurried_stop()
+    yield "double-vote", double_vote()
     for seed in range(SEEDS):
         fuzzer = FeatureFuzzer(seed, 4, 1, list(fuzzable()), LATEST_VERSION)
         fuzzer.play()
@@ -349,6 +376,6 @@ def record(make):
 
 if __name__ == "__main__":
     runs = (public, chain, loop, sites, sharded, private, rollouts, gossip, trainer, lightning)
-    for make in (*runs, relayed, planned, masked, serving, receipts, ledgers):
+    for make in (*runs, relayed, planned, masked, uneven, serving, receipts, ledgers):
         if make.__name__ in (sys.argv[1:] or [make.__name__]):
             record(make)
