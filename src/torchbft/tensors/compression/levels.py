@@ -148,7 +148,7 @@ class Levels:
             payloads = Payloads([bits], own_G, edges_E)
             kernels.round.decode(payloads, range(1), slice(start, stop), values_B)
             return values_B
-        counts = np.diff(np.minimum(np.maximum(self.edges_E[first - 1 : last + 1], start), stop))
+        counts = np.diff(self.edges_E[first - 1 : last + 1].clip(start, stop))
         levels_B = 1 - 2 * unpack(self.negative, start, stop)
         if self.outer[start >> 3 : (stop + 7) >> 3].any():
             levels_B *= 1 + 2 * unpack(self.outer, start, stop)
