@@ -40,13 +40,11 @@ test test-all test-slow test-release test-compute test-processes test-gpu test-o
 test-contract test-oldest test-arm: export TEST_CPU_TIMES :=
 unexport PYTHONDONTWRITEBYTECODE  # or each of the tests' many processes compiles the package again
 
-.PHONY: demo environments test test-all test-slow test-release test-compute test-processes test-gpu test-contract test-oldest test-arm oldest-pins lint lint-workflows docs bench libraries flower torchft minilm attacks cometbft chain contract proto clean
+.PHONY: demo test test-all test-slow test-release test-compute test-processes test-gpu test-contract test-oldest test-arm oldest-pins lint lint-workflows docs bench libraries flower torchft minilm attacks cometbft chain contract proto clean
 
 demo: $(DEMO_READY) ## four members with private data, one of them Byzantine, one model
 	$(BIN)/torchbft demo --out runs/demo --force --attack turned --peers 4 --byzantine 1 \
 		--alpha 0.5 --rounds 3 --inner-steps 400 --batch-size 16
-
-environments: $(OLDEST)/.ready $(CONTRACT)/.ready ## install the Python packages of all test tiers
 
 test: $(READY) ## the quick tests of a default run: its protocols, tensors and trainer
 	$(PYTEST) -m 'not slow' @tests/default-run.txt

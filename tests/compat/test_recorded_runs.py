@@ -7,11 +7,13 @@ from itertools import product
 import pytest
 
 from stored_runs import MEMBERS, lasting_findings, resume, starts_nodes
+from thinning import further
 from torchbft.cli.main import main
 from torchbft.primitives.runspec import dump_run, load_run, parse_run
 from torchbft.verify.run import verify
 
 VERSIONS = (4, 5, 6, 7, 8)
+RESUMED = (VERSIONS[0], *map(further, VERSIONS[1:-2]), *VERSIONS[-2:])
 RUNS = (
     *("public", "chain", "loop", "sites", "sharded", "private"),
     *("rollouts", "trainer", "lightning", "gossip"),
@@ -48,6 +50,7 @@ def test_a_run_for_serving_keeps_its_signature(stored_run, version):
 
 
 @starts_nodes
+@pytest.mark.parametrize("version", RESUMED)
 def test_a_continued_run_resumes_between_two_saves(stored_run, version):
     results = resume(stored_run(f"v{version}-sites"), "member.py", "site", rounds=10)
     assert all(result["averaged"] > 0 for result in results)
@@ -72,7 +75,7 @@ def test_a_loop_resumes_with_its_optimizer(stored_run):
 
 
 @starts_nodes
-@pytest.mark.parametrize("version", VERSIONS[2:])
+@pytest.mark.parametrize("version", RESUMED[2:])
 def test_a_planned_run_resumes_at_its_step(stored_run, version):
     results = resume(stored_run(f"v{version}-planned"), "member.py", "pretrainer", rounds=12)
     assert all(result["first_step"] >= 5 * 4 for result in results)

@@ -98,7 +98,7 @@ def test_a_deployed_contract_matches_its_run(stored_run):
 @pytest.mark.parametrize(
     ("name", "task", "rounds", "guests"),
     [
-        ("public", "DropoutPoints", 48, ["guest"]),
+        further("public", "DropoutPoints", 48, ["guest"]),
         ("rollouts", "Echo", 8, []),
         ("gossip", "Points", 1, []),
     ],

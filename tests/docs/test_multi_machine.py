@@ -153,7 +153,7 @@ def test_the_tutorial_starts_four_members_and_adds_a_fifth_behind_nat(
         assert machines.run(name, *machines.commands("vote")) == 0
     assert machines.commands("dashboard") == [["dashboard", "."]]
     with dashboard_page(machines.root / FOUNDER) as page:
-        page.wait_for_selector(f"#now :text('Round {PAUSE_AFTER}')")
+        page.wait_for_selector(f".tiles :text('{PAUSE_AFTER} of {ROUNDS}')")
         page.wait_for_selector("#now :text('3 of 3 needed votes')")
         machines.allow_rounds(PAUSE_AFTER + 2)
         # The remaining rounds are so short that a newcomer which is still behind may miss them all.

@@ -6,6 +6,7 @@ import subprocess
 import pytest
 
 from judging_node import KEEPS_ALL
+from thinning import further
 from torchbft.features.pacing.role import Pacer
 from torchbft.local.attackers import choose_attackers
 from torchbft.local.demo import run_demo
@@ -31,7 +32,7 @@ def ignore_pacing(monkeypatch, attacker):
     )
 
 
-@pytest.mark.parametrize("features", FEATURES)
+@pytest.mark.parametrize("features", ["plain", "overlap", further("light")])
 def test_a_harmful_update_is_dropped_and_the_verifier_repeats_that(tmp_path, monkeypatch, features):
     options = {"peers": 4, "rule": KEEPS_ALL} | FEATURES[features]
     # The judges draw secret batches, and their evidence can take five rounds to raise an alarm.

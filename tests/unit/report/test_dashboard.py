@@ -244,6 +244,16 @@ def member_row(run_dir: Path, name: str) -> dict[str, str]:
     return {column: re.sub("<.*?>", "", text) for column, text in cells}
 
 
+def test_a_stalled_run_still_shows_its_votes(tmp_path: Path, keep_running) -> None:
+    keep_running(tmp_path, "peer-a")  # alone, it has no quorum
+    write_network(tmp_path)
+    vote = {"change": "remove peer-c", "votes": 1, "needed": 5, "missing": ["peer-b"]}
+    (tmp_path / "peers/peer-a/status.json").write_text(json.dumps({"votes": [vote]}))
+    panels = loaded(tmp_path).snapshot.panels
+    assert "The run is stalled" in panels
+    assert "Vote to remove peer-c: 1 of 5 needed votes" in panels
+
+
 @pytest.mark.usefixtures("small_steps")
 def test_samples_and_the_time_left_follow_from_accepted_steps(tmp_path: Path, keep_running) -> None:
     keep_running(tmp_path, *NAMES)
