@@ -21,7 +21,7 @@ from torchbft import robust
 from torchbft.tensors import kernels, threads
 from torchbft.tensors.advance import LedgerFields, advance, aggregate_round
 from torchbft.tensors.compression import get_codec
-from torchbft.tensors.compression.mask_rows import MaskRows
+from torchbft.tensors.compression.mask_rows import MaskRows, part_rows
 from torchbft.tensors.exact import blocks
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.step import tiled_step
@@ -104,6 +104,17 @@ def decoded_columns(monkeypatch, state, updates):
     return sum(span.stop - span.start for span in spans)
 
 
+@pytest.mark.parametrize("bits", [1, 2])
+@pytest.mark.parametrize("seed", range(4))
+def test_an_accelerators_decoding_gives_the_same_bits(seed, bits):
+    state, _ = ordinary_round()
+    updates = mask_updates(seed, state, get_codec(f"mask:parts=2,bits={bits}"), 6)
+    _, rows = part_rows([reader for _, reader in updates], state.layout, 0, 1)
+    for span in (slice(0, rows.shape[1]), slice(3, 5), slice(251, rows.shape[1] - 3)):
+        found = rows._on_accelerator(span, torch.device("cpu"))
+        assert torch.equal(found.view(torch.int32), rows[:, span].view(torch.int32))
+
+
 def test_only_the_blocks_with_unequal_scales_are_decoded(monkeypatch):
     state, two = ordinary_round()
     updates = [*two, *((peer + "x", update) for peer, update in ordinary_round(2)[1])]
@@ -170,7 +181,7 @@ def test_the_sanitizers_find_nothing_but_a_deliberate_overflow(seeds):
     ]
     environment = os.environ | {
         "LD_PRELOAD": " ".join(preloaded),
-        "ASAN_OPTIONS": "detect_leaks=0",
+        "ASAN_OPTIONS": "detect_leaks=0:malloc_context_size=0",
         "PYTHONMALLOC": "malloc",
         "PYTHONPATH": os.pathsep.join([str(Path(round_cases.__file__).parent), *sys.path]),
     }

@@ -14,8 +14,6 @@ from dataclasses import dataclass
 from functools import cached_property
 
 import numpy as np
-import torch
-from torch import Tensor
 
 from torchbft.primitives.errors import DecodeError
 from torchbft.tensors.exact import Array, spans
@@ -60,14 +58,6 @@ def unpack(packed: Array, start: int, stop: int) -> Array:
     """Return a run of packed bits as int8."""
     bits = np.unpackbits(packed[start >> 3 : (stop + 7) >> 3], bitorder="little")
     return bits[start & 7 : (start & 7) + stop - start].view(np.int8)
-
-
-def _unpack_on_device(packed: Array, span: slice, device: torch.device) -> Tensor:
-    """Return a run of packed bits as booleans."""
-    data = torch.tensor(packed[span.start >> 3 : (span.stop + 7) >> 3], device=device)
-    shifts = torch.arange(8, dtype=torch.uint8, device=device)
-    bits = (data[:, None] >> shifts & 1).view(-1)
-    return bits[span.start & 7 :][: span.stop - span.start].bool()
 
 
 def _count_per_group(packed: Array, edges_E: Array) -> Array:
@@ -157,19 +147,6 @@ class Levels:
         values_B = np.repeat(scales_G[first - 1 : last], counts)
         values_B *= levels_B
         return values_B
-
-    def decode_on_device(self, scales_G: Array, span: slice, into_B: Tensor) -> None:
-        """Like ``values``, but an accelerator gets the packed bits and the scales."""
-        device = into_B.device
-        first, last = self.edges_E.searchsorted((span.start + 1, span.stop))
-        counts = np.diff(self.edges_E[first - 1 : last + 1].clip(span.start, span.stop))
-        own_G = torch.tensor(scales_G[first - 1 : last], device=device)
-        counts_G = torch.tensor(counts, dtype=torch.int32, device=device)
-        into_B.copy_(own_G.repeat_interleave(counts_G, output_size=len(into_B)))
-        for packed, factor in ((self.negative, -1.0), (self.outer, 3.0), (self.idle, 0.0)):
-            if packed is not None and packed[span.start >> 3 : (span.stop + 7) >> 3].any():
-                is_set_B = _unpack_on_device(packed, span, device)
-                torch.where(is_set_B, into_B * factor, into_B, out=into_B)
 
     def validate(self) -> None:
         """Raise ``DecodeError`` unless the values are finite and have no other encoding."""

@@ -66,9 +66,16 @@ class MaskRows(RoundRows):
         return block_NB
 
     def _on_accelerator(self, span: slice, device: torch.device) -> Tensor:
-        block_NB = torch.empty(self.shape[0], span.stop - span.start, device=device)
-        for row, row_B in enumerate(block_NB):
-            self._levels[row].decode_on_device(self._scales_GN[:, row], span, row_B)
+        """The device gets the packed bits and the scales, and decodes all updates at once."""
+        edges_E = self._levels[0].edges_E
+        first, last = edges_E.searchsorted((span.start + 1, span.stop))
+        counts = np.diff(edges_E[first - 1 : last + 1].clip(span.start, span.stop))
+        counts_G = torch.tensor(counts, dtype=torch.int32, device=device)
+        scales_NG = torch.tensor(self._scales_GN[first - 1 : last].T.copy(), device=device)
+        block_NB = scales_NG.repeat_interleave(counts_G, dim=1, output_size=span.stop - span.start)
+        planes = zip(*((x.negative, x.outer, x.idle) for x in self._levels), strict=True)
+        for packed, factor in zip(planes, (-1, 3, 0), strict=True):
+            _multiply_where_set_(block_NB, packed, span, factor)
         return block_NB
 
     def shortcuts_without(self, edges_E: Array) -> RoundRows:
@@ -92,6 +99,21 @@ class MaskRows(RoundRows):
         if kernels is None:
             return None
         return kernels.round.block_grams(self._payloads, span, width, is_centred=is_centred)
+
+
+def _multiply_where_set_(
+    block_NB: Tensor, packed: Sequence[Array | None], span: slice, factor: int
+) -> None:
+    """Multiply the values of a span whose bit is set. None stands for an update without any."""
+    stored = slice(span.start >> 3, (span.stop + 7) >> 3)
+    unset = np.zeros(stored.stop - stored.start, np.uint8)
+    rows = np.stack([unset if own is None else own[stored] for own in packed])
+    if not rows.any():
+        return
+    data = torch.tensor(rows.view(np.int8)[:, :, None], device=block_NB.device)
+    bits = (data >> torch.arange(8, dtype=torch.int8, device=data.device)).bitwise_and_(1)
+    factors = bits.mul_(factor - 1).add_(1).flatten(1)
+    block_NB.mul_(factors.narrow(1, span.start & 7, block_NB.shape[1]))
 
 
 def part_rows(
