@@ -1,6 +1,7 @@
 """Settings for all tests."""
 
 import gc
+import multiprocessing
 import os
 import signal
 import socket
@@ -28,10 +29,14 @@ settings.load_profile("torchbft")
 os.environ["XDG_DATA_HOME"] = os.devnull  # hides a CometBFT from torchbft install
 if "--accelerator" not in sys.argv:  # many tests fork, which a process that has a GPU must not
     os.environ.setdefault("CUDA_VISIBLE_DEVICES", "")
+# Tests that set more threads share the cores with other tests, so a waiting thread must not spin.
+os.environ.setdefault("OMP_WAIT_POLICY", "passive")
 # A background job ignores SIGINT, and the processes that tests interrupt would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 # Simulations allocate millions of short-lived objects, and hardly any cycles.
 gc.set_threshold(20_000)
+# Or each worker of a DataLoader would import these.
+multiprocessing.set_forkserver_preload(["pytest", "torch", "torchbft.pytorch.session"])
 
 
 def _reserve_signed_ports(config: pytest.Config) -> None:

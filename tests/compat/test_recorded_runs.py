@@ -13,7 +13,7 @@ from torchbft.primitives.runspec import dump_run, load_run, parse_run
 from torchbft.verify.run import verify
 
 VERSIONS = (4, 5, 6, 7, 8)
-RESUMED = (VERSIONS[0], *map(further, VERSIONS[1:-2]), *VERSIONS[-2:])
+RESUMED = [x if x in (VERSIONS[0], VERSIONS[-2]) else further(x) for x in VERSIONS]
 RUNS = (
     *("public", "chain", "loop", "sites", "sharded", "private"),
     *("rollouts", "trainer", "lightning", "gossip"),
@@ -57,6 +57,7 @@ def test_a_continued_run_resumes_between_two_saves(stored_run, version):
 
 
 @starts_nodes
+@pytest.mark.parametrize("version", RESUMED)
 def test_a_private_member_resumes_with_its_accountant(stored_run, version):
     (result,) = resume(stored_run(f"v{version}-private"), "member.py", "private", names=MEMBERS[:1])
     assert result["accounted_steps"] >= 3 * 4, "every round that was sent"

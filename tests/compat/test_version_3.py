@@ -130,7 +130,8 @@ def test_a_loop_resumes_with_its_optimizer_and_local_tensors(stored_run):
 
 @starts_nodes
 @pytest.mark.parametrize(
-    ("name", "restored"), [("trainer", {"first_logged_step": 4}), ("lightning", {"starts": 2})]
+    ("name", "restored"),
+    [("trainer", {"first_logged_step": 4}), further("lightning", {"starts": 2})],
 )
 def test_a_framework_resumes_with_its_state(stored_run, name, restored):
     (result,) = resume(stored_run(f"v3-{name}"), "member.py", name, names=MEMBERS[:1])

@@ -317,7 +317,11 @@ def test_the_pretraining_example_gives_each_rank_a_device(ranks, wanted, device,
 # --- doctor, which changes torch's settings and so comes last -------------------------------------
 
 
-def test_doctor_passes_the_gpu(capsys):
+@pytest.mark.parametrize(
+    "planned", [["two bits"], further(["compact", "two bits"])], ids=" and ".join
+)
+def test_doctor_passes_the_gpu(planned, capsys, monkeypatch):
+    monkeypatch.setattr(trial, "PLANNED_CODECS", {x: trial.PLANNED_CODECS[x] for x in planned})
     assert main(["doctor", "--device", "--json"]) == 0
     findings = {each["check"]: each for each in json.loads(capsys.readouterr().out)["findings"]}
     assert {each["state"] for each in findings.values()} == {"ok"}

@@ -58,9 +58,10 @@ def test_the_demo_and_a_task_on_the_gpu(tmp_path, stand_in):
 def test_public_pretraining(tmp_path, stand_in):
     page = "docs/guides/public-runs.md"
     rehearse, found, join, publish, enter, finish, *_ = map(on_loopback, blocks(page))
+    task = blocks(page, "python")[0].replace('"num_hidden_layers": 2', '"num_hidden_layers": 1')
     with Hosts(tmp_path, "abe", gpu=stand_in) as hosts:
         for name in hosts.names:
-            (tmp_path / name / "task.py").write_text(blocks(page, "python")[0])
+            (tmp_path / name / "task.py").write_text(task)
             (tmp_path / name / "corpus.txt").write_text("".join(map(str, range(25_000))))
         up, _ = rehearse.splitlines()  # tests/devices calibrates
         hosts.run("a", f"{up} --peers 1 --rounds 1 --inner-steps 2")

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import atexit
 import gc
 import json
 import os
-import runpy
 import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO, Any
@@ -20,10 +18,12 @@ from torchbft.net.ports import free_ports
 
 sys.path.append(str(Path(__file__).parents[1] / "support"))  # it also runs as a script
 
-from warm_python import LIBRARIES, preload
+from warm_python import LIBRARIES, interpret, preload
 
 MODULES = (
     *LIBRARIES,
+    "torch._inductor.compile_fx",
+    "sklearn.datasets",
     "transformers.trainer",
     "lightning",
     "torchbft.distributed.process_group",
@@ -51,15 +51,17 @@ class Ranks:
         self._parent.wait()
 
     @contextmanager
-    def started(self, *commands: list[object]) -> Iterator[IO[str]]:
+    def started(self, *commands: list[object], tear_down: Sequence[int] = ()) -> Iterator[IO[str]]:
         """Start one rank per command (a script and its arguments), and yield their joint output.
 
         On exit their standard input is closed, and every rank must then exit with status 0.
+        Only the ranks in ``tear_down`` shut their interpreter down, since that takes seconds.
         """
         (port,) = free_ports(1)
         common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "OMP_NUM_THREADS": "1"}
         common["WORLD_SIZE"] = str(len(commands))
-        job = {"common": common, "commands": [list(map(str, command)) for command in commands]}
+        lines = [list(map(str, command)) for command in commands]
+        job = {"common": common, "commands": lines, "tear_down": tear_down}
         with ExitStack() as stack:
             (stdin_read, stdin_write), (stdout_read, stdout_write) = os.pipe(), os.pipe()
             socket.send_fds(self._socket, [json.dumps(job).encode()], [stdin_read, stdout_write])
@@ -84,7 +86,11 @@ def _run_rank(rank: int, job: dict[str, Any], files: list[int]) -> None:
         os.dup2(file, descriptor)
     os.environ |= {**job["common"], "RANK": str(rank), "LOCAL_RANK": str(rank)}
     sys.argv = job["commands"][rank]
-    runpy.run_path(sys.argv[0], run_name="__main__")
+    status = interpret()
+    if rank not in job["tear_down"]:
+        os._exit(status)
+    gc.unfreeze()  # or libraries warn about objects that were never collected
+    sys.exit(status)
 
 
 def _wait_for_all(processes: list[int]) -> list[int]:
@@ -101,7 +107,6 @@ def _wait_for_all(processes: list[int]) -> list[int]:
 
 def main() -> None:
     preload(MODULES)
-    atexit.register(gc.unfreeze)  # or libraries warn about objects that were never collected
     import torch
 
     torch.set_num_threads(1)

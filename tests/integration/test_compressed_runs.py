@@ -6,6 +6,7 @@ import signal
 import pytest
 from msgspec.structs import replace
 
+from thinning import further
 from torchbft.local import swarm as local_runs
 from torchbft.local.demo import run_demo
 from torchbft.local.swarm import SwarmPlan, create_local_run, run_swarm
@@ -33,7 +34,7 @@ def patient_members(monkeypatch):
     signal.signal(signal.SIGTERM, handler)
 
 
-@pytest.mark.parametrize(("codec", "rounds"), [("mask", 13), ("sparseloco", 4)])
+@pytest.mark.parametrize(("codec", "rounds"), [("mask", 13), further("sparseloco", 4)])
 def test_members_agree_under_attack_and_every_round_replays(tmp_path, codec, rounds):
     plan = SwarmPlan(tmp_path / "run", peers=4, rounds=rounds, inner_steps=2, codec=codec)
     result = run_demo(plan, "sign_flip", 1, references=False, quiet=True)
@@ -85,7 +86,7 @@ def payloads(directory, codec, monkeypatch, crashes=()):
 
 
 @pytest.mark.parametrize(
-    "codec", ["mask", "sparseloco", "int8", "compact", "bfloat16", "topk:256:8"]
+    "codec", ["mask", "sparseloco", "compact", *map(further, ["int8", "bfloat16", "topk:256:8"])]
 )
 def test_a_killed_member_sends_the_same_bytes_as_an_uninterrupted_one(tmp_path, monkeypatch, codec):
     expected = payloads(tmp_path / "steady", codec, monkeypatch)

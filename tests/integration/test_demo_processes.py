@@ -13,6 +13,7 @@ from unittest.mock import patch
 
 import pytest
 
+from thinning import further
 from torchbft.bench.baselines import assigned_samples
 from torchbft.local.attackers import install_attack
 from torchbft.local.outcome import final_loss
@@ -67,7 +68,7 @@ def test_a_minimal_demo_ends_with_one_model_and_a_verified_ledger(tmp_path: Path
         ("unscreened", {}),
         pytest.param("unscreened", {"alpha": 0.5}, marks=pytest.mark.slow),
         pytest.param("undefended", {"rule": "mean", "trust_all": True}, marks=pytest.mark.slow),
-        pytest.param("reference", {"rule": "mean", "trust_all": True}, marks=pytest.mark.slow),
+        further("reference", {"rule": "mean", "trust_all": True}),
     ],
 )
 def test_a_baseline_equals_the_real_run_with_that_change(tmp_path, baseline, changes):

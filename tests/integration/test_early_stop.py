@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from thinning import further
 from torchbft.cli.main import main
 from torchbft.cli.status import status_data
 from torchbft.local.swarm import SwarmPlan, create_local_run
@@ -50,7 +51,9 @@ def run_four_scripts(out: Path, engine: str) -> list[dict]:
     return [json.loads(stdout) for stdout, _ in printed]
 
 
-@pytest.mark.parametrize("engine", ["embedded", pytest.param("cometbft", marks=needs_cometbft)])
+@pytest.mark.parametrize(
+    "engine", [further("embedded"), pytest.param("cometbft", marks=needs_cometbft)]
+)
 def test_members_abstain_and_then_stop_the_run_by_vote(tmp_path: Path, engine: str) -> None:
     out = tmp_path / "run"
     results = run_four_scripts(out, engine)

@@ -20,7 +20,9 @@ ROUNDED = {"fsdp2_and_checkpoint", "power_sgd", "ddp_join"}
 @pytest.fixture(scope="module")
 def directory(ranks: Ranks, tmp_path_factory: pytest.TempPathFactory) -> Path:
     made = tmp_path_factory.mktemp("parity")
-    with ranks.started(*[[Path(__file__).with_name("gloo_cases.py"), made]] * RANKS) as output:
+    with ranks.started(
+        *[[Path(__file__).with_name("gloo_cases.py"), made]] * RANKS, tear_down=[0]
+    ) as output:
         print(output.read())
     return made
 

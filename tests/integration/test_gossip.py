@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from report_page import Page
+from thinning import further
 from torchbft.cli.main import main
 from torchbft.features.gossip.node.host import STARVED
 from torchbft.features.gossip.node.losses import CANDIDATES_FOLDER, NO_LOSS
@@ -143,7 +144,7 @@ def test_members_that_a_crashed_hub_left_without_neighbours_sign_one_root(tmp_pa
     ("engine", "topology", "staleness"),
     [
         ("embedded", "ring", 4),
-        ("embedded", "complete", 0),
+        further("embedded", "complete", 0),
         pytest.param("cometbft", "ring", 0, marks=needs_cometbft),
     ],
 )

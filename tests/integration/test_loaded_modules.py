@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from thinning import further
 from torchbft.net.ports import free_ports
 from warm_python import LIBRARIES, warm_python
 
@@ -153,7 +154,7 @@ def test_an_embedded_member_and_the_views_of_its_run_load_no_cometbft(cli: Recor
     [
         (("up", "--task", "digits"), "torchbft.node.driver"),
         (("up", "--task", "digits", "--topology", "ring"), "torchbft.features.gossip.node.host"),
-        (("demo", "--byzantine", "1", "--no-references"), "torchbft.node.driver"),
+        further(("demo", "--byzantine", "1", "--no-references"), "torchbft.node.driver"),
     ],
     ids=["up", "gossip", "demo"],
 )

@@ -184,6 +184,7 @@ def run(tmp_path):
     return plan.out / "run.toml"
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("has_lora", [False, True], ids=["full", "lora"])
 @pytest.mark.parametrize("train", [*LOOPS, in_trainer, in_trl, in_fused_trl, in_lightning])
 def test_the_returned_saved_and_exported_models_predict_alike(run, train, has_lora):

@@ -14,6 +14,7 @@ import pytest
 
 import linux_only
 import torchbft
+from thinning import further
 from torchbft.cli.main import main
 from torchbft.cometbft.binary import find_binary
 from torchbft.net.ports import free_ports
@@ -94,7 +95,7 @@ def test_the_calls_are_really_removed(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.xdist_group("swarms")
-@pytest.mark.parametrize("ledger", ["embedded", "cometbft"])
+@pytest.mark.parametrize("ledger", [further("embedded"), "cometbft"])
 def test_a_local_run_finishes_without_linux_calls(ledger: str, tmp_path: Path) -> None:
     if ledger == "cometbft":
         try:

@@ -24,6 +24,7 @@ from torchbft.primitives import telemetry
 from torchbft.primitives.runspec import Timing, dump_run, load_run, new_member
 from torchbft.pytorch.links.base import NodeLink
 from torchbft.storage.peer_keys import PeerKeys
+from warm_python import WITH_FRAMEWORKS, warm_python
 
 pytestmark = [
     pytest.mark.integration,
@@ -128,8 +129,9 @@ def test_members_of_four_world_sizes_survive_an_attacker_and_a_killed_rank(examp
     def member(name):
         return ["run.toml", "--text", "corpus.txt", "--name", name]
 
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc_per_node", "2"]
-    torchrun += ["--master_port", str(PORTS.pop()), SCRIPT, *COMMON, *member("b")]
+    torchrun = [*warm_python(), "-m", "torch.distributed.run", "--nproc_per_node", "2"]
+    torchrun += ["--master_port", str(PORTS.pop()), "--no-python", *warm_python(WITH_FRAMEWORKS)]
+    torchrun += [SCRIPT, *COMMON, *member("b")]
     with open("b.0.out", "w") as out, subprocess.Popen(torchrun, stdout=out) as real:
         try:
             others = launch(example, "a", 1, [*member("a"), "--activation-checkpointing"])

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from thinning import further
 from torchbft.cli.main import main
 from torchbft.cli.membership_view import load_membership
 from torchbft.features.credit.view import accounts_view
@@ -108,9 +109,10 @@ def test_a_newcomer_with_the_public_token_is_paid_and_can_vanish_return_and_leav
     assert result["accounts"][name]["balance"] == result["accounts"][name]["earned"] > 0
 
 
-def test_the_network_benchmark_pays_a_slow_newcomer_and_no_cheater_despite_kills(tmp_path):
+@pytest.mark.parametrize("rounds", [52, further(70)])
+def test_the_network_benchmark_pays_a_slow_newcomer_and_no_cheater_despite_kills(tmp_path, rounds):
     """It is too short for one more member to lower the loss reliably, so it has no reference."""
-    options = "--rounds 70 --batch-size 16 --newcomers 2 --slow 1 --cheaters skip_steps"
+    options = f"--rounds {rounds} --batch-size 16 --newcomers 2 --slow 1 --cheaters skip_steps"
     options += " --no-reference --json"
     command = [sys.executable, BENCHMARK, "--out", tmp_path, *options.split()]
     with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as benchmark:

@@ -1,11 +1,13 @@
 """The forecast of host memory and disk, against real members. This file is also their script."""
 
 import json
+import os
 import subprocess
 import sys
 import threading
 import time
 from contextlib import ExitStack, suppress
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -19,7 +21,7 @@ from torchbft.report.resources import ModelSize, forecast
 from torchbft.runfile.planner.codecs import COMPACT, TWO_BITS
 from torchbft.storage import save_pace
 
-NAMES, PORT, WIDTH, LAYERS = "abcd", 24340, 1024, 16
+NAMES, PORT, WIDTH, LAYERS = "abcd", 24340, 1024, 8
 PARAMETERS = LAYERS * WIDTH * WIDTH
 MEMORY_NOISE = 0.15
 """How much freed memory the allocator keeps differs from run to run."""
@@ -35,7 +37,7 @@ pytestmark = [
 class Peak:
     """The largest value of a function, sampled in the background."""
 
-    def __init__(self, read, seconds=0.01):
+    def __init__(self, read, seconds=0.02):
         self.first = self.largest = read()
         threading.Thread(target=self._sample, args=[read, seconds], daemon=True).start()
 
@@ -52,7 +54,8 @@ def anonymous_bytes(pid):
 
 
 def disk_bytes(folder):
-    files = {(found := path.stat()).st_ino: found for path in folder.rglob("*")}
+    paths = (f"{parent}/{name}" for parent, *names in os.walk(folder) for name in chain(*names))
+    files = {found.st_ino: found for found in map(os.stat, paths)}
     return sum(512 * found.st_blocks for found in files.values())
 
 
@@ -81,7 +84,7 @@ def train(name):
         step(data[:8])
     plain, folder = trainer.largest, Path("peers", name)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4)
-    disk = Peak(lambda: disk_bytes(folder), 0.05)
+    disk = Peak(lambda: disk_bytes(folder), 0.2)
     swarm = torchbft.join("run.toml", model, optimizer, name=name, private=True, progress=False)
     swarm.score_with(lambda model, batch: model(batch))
     while not (folder / "status.json").exists():

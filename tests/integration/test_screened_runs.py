@@ -32,7 +32,7 @@ def ignore_pacing(monkeypatch, attacker):
     )
 
 
-@pytest.mark.parametrize("features", ["plain", "overlap", further("light")])
+@pytest.mark.parametrize("features", ["plain", further("overlap"), further("light")])
 def test_a_harmful_update_is_dropped_and_the_verifier_repeats_that(tmp_path, monkeypatch, features):
     options = {"peers": 4, "rule": KEEPS_ALL} | FEATURES[features]
     # The judges draw secret batches, and their evidence can take five rounds to raise an alarm.

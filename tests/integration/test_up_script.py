@@ -266,6 +266,7 @@ def test_a_framework_shows_its_loader_without_training(tmp_path, monkeypatch, fr
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("warm_children")
 def test_a_crash_is_shown_once_and_stops_everything(up):
     code, _, err = up(LOOP, "--peers 2 -- 1")
     assert (code, err.count("Traceback"), err.count("AssertionError")) == (2, 1, 1), err

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from thinning import further
 from torchbft.local.swarm import SwarmPlan, create_local_run, wait_for_peers
 from torchbft.node.ipc import IpcEndpoint
 from torchbft.primitives.ids import PeerId
@@ -33,7 +34,9 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize("engine", ["embedded", pytest.param("cometbft", marks=needs_cometbft)])
+@pytest.mark.parametrize(
+    "engine", [further("embedded"), pytest.param("cometbft", marks=needs_cometbft)]
+)
 def test_members_behind_nat_count_after_a_silent_cut_and_a_new_address(
     tmp_path: Path, engine: EngineName
 ) -> None:

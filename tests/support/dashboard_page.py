@@ -3,13 +3,14 @@
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
+
+from warm_python import warm_python
 
 MILLISECONDS = 300_000
 CHROMIUM = (
@@ -24,7 +25,7 @@ def dashboard_page(run_dir: Path, **options: Any) -> Iterator[Any]:
     from playwright.sync_api import expect, sync_playwright
 
     expect.set_options(timeout=MILLISECONDS)
-    command = [sys.executable, "-m", "torchbft.cli.main", "dashboard", str(run_dir), "--port", "0"]
+    command = [*warm_python(), "-m", "torchbft.cli.main", "dashboard", str(run_dir), "--port", "0"]
     with ExitStack() as stack:
         server = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
         stack.callback(server.terminate)

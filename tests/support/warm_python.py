@@ -50,6 +50,8 @@ WITH_TORCHBFT = (
     "torchbft.pytorch.session",
     "torchbft.verify.run",
 )
+BEFORE_MODELS = (*WITH_TORCHBFT, "torch._inductor.compile_fx", "transformers.generation.utils")
+"""As much of transformers as a process can import without initializing CUDA."""
 WITH_FRAMEWORKS = (*WITH_TORCHBFT, "transformers.trainer", "peft.tuners.lora.bnb", "lightning")
 """Not for a test that downloads a model or has a GPU.
 
@@ -205,7 +207,7 @@ def _monitor(client):
         client.close()
         _enter_namespace(files[0])
         _enter(json.loads(job), files[1:])
-        os._exit(_interpret())
+        os._exit(interpret())
     for file in files:
         os.close(file)
 
@@ -255,7 +257,7 @@ def _enter(job, files):
     importlib.import_module("numpy.random").seed()
 
 
-def _interpret():
+def interpret():
     """Do what ``python`` does with ``sys.argv``, except for its teardown. Return the exit code."""
     code = 0
     try:

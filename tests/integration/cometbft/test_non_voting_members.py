@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from comet_swarm import needs_cometbft
 
+from thinning import further
 from torchbft.cometbft.protocol.messages import decode_record
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.primitives.runspec import load_run
@@ -24,7 +25,9 @@ ROUNDS = 3
 PROGRAM = "import sys; from torchbft.cli.main import main; sys.exit(main())"
 
 
-@pytest.mark.parametrize("ledger", ["embedded", pytest.param("cometbft", marks=needs_cometbft)])
+@pytest.mark.parametrize(
+    "ledger", [further("embedded"), pytest.param("cometbft", marks=needs_cometbft)]
+)
 def test_a_non_voting_member_contributes_and_reaches_the_same_model(
     tmp_path: Path, ledger: str
 ) -> None:

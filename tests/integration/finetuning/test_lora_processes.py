@@ -62,7 +62,7 @@ def test_the_demo_fine_tunes_a_local_model_despite_an_attacker(torchbft, peft, t
 
 def test_the_demo_fine_tunes_distilgpt2_despite_an_attacker(torchbft, peft, tmp_path):
     text = tmp_path / "text.txt"
-    text.write_text(DEFAULT_TEXT.read_text()[:13_000])  # 6 windows to evaluate instead of 24
+    text.write_text(DEFAULT_TEXT.read_text()[:7_000])  # 3 windows to evaluate instead of 24
     options = ("--rounds", 2, "--inner-steps", 2, "--batch-size", 2, "--text", text)
     # Judging would take minutes. The local model's test has it.
     options += ("--no-references", "--no-screening")

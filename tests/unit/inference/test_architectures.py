@@ -250,6 +250,7 @@ def test_a_receipt_for_bfloat16_weights_has_the_tolerance_of_float32(kind, extra
     assert len(answer.receipt["ties"][0]) <= 2
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("side", ["left", "right"])
 @pytest.mark.parametrize("kind", ["llama", "gemma3_text", "gpt2"])
 def test_a_large_decoder_embeds_long_texts_in_bounded_passes(kind, side, tmp_path, monkeypatch):

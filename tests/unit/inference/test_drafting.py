@@ -147,6 +147,7 @@ def counting_passes(model):
     return parallel, passes
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("do_sample", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 def test_generate_needs_few_passes_with_good_drafts_and_survives_bad_ones(kind, do_sample):

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from checks import raises
 from credit_runs import events_of, in_round, play
+from thinning import further
 from torchbft.features.audit.ledger.events import AuditClosed, AuditUnanswered
 from torchbft.features.audit.ledger.summary import audit_notice
 from torchbft.features.audit.simulator.part import Audits
@@ -179,7 +180,8 @@ def test_founders_without_a_committee_leave_the_work_to_the_jury():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("version", "is_kept"), [(3, False), (4, True), (4, False), (LATEST_VERSION, True)]
+    ("version", "is_kept"),
+    [further(3, False), further(4, True), (4, False), (LATEST_VERSION, True)],
 )
 def test_a_convicted_validator_lets_light_members_frame_another_unless_the_committee_is_kept(
     version, is_kept, monkeypatch

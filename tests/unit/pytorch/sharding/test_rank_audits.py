@@ -13,6 +13,7 @@ import torchbft
 from audit_tasks import Plain, tiny_run
 from audited_loops import AuditedNode, all_pass, keeping_files_in
 from rank_processes import run_ranks
+from thinning import further
 
 DATA = Plain().train_set
 
@@ -60,8 +61,8 @@ def audited_run(kind, run, folder, *, audits, dropout=0.0, scale=1.0):
     [
         ("fsdp", "single", {}),
         pytest.param("single", "fsdp", {"overlap": True}, marks=pytest.mark.slow),
-        pytest.param("ddp", "tp", {}, marks=pytest.mark.slow),
-        pytest.param("fsdp", "ddp", {"overlap": True}, marks=pytest.mark.slow),
+        further("ddp", "tp", {}),
+        further("fsdp", "ddp", {"overlap": True}),
     ],
 )
 def test_members_of_any_layout_pass_each_others_audits(member, auditor, settings, tmp_path):

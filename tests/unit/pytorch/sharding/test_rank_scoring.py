@@ -17,6 +17,7 @@ from torch.utils.data import TensorDataset
 import torchbft
 from judging_node import candidates_of
 from rank_processes import run_ranks
+from thinning import further
 from torchbft.features.credit.jobs import SCORE_JOB, ScoreRequest
 from torchbft.features.scoring.ledger import MAX_SCORE, decode_scores
 from torchbft.features.screening.in_process import request_in
@@ -129,7 +130,7 @@ def write_screening(directory, attempt):
     return request_in(directory, candidates, candidates.step()[0], question).encode()
 
 
-@pytest.mark.parametrize("kind", ["ddp", "fsdp", "tp"])
+@pytest.mark.parametrize("kind", ["ddp", "fsdp", further("tp")])
 def test_ranks_screen_as_one_process_does(kind, tmp_path):
     check = write_screening(tmp_path, Attempt())
     trial = write_screening(tmp_path, Attempt(1, (), (("a",), ("b",), ("c",))))

@@ -27,6 +27,7 @@ import torchbft
 from checks import raises
 from paced_link import ScriptedNode
 from rank_processes import run_ranks
+from thinning import further
 from torchbft.primitives import filemap
 from torchbft.primitives.errors import ConfigError, HaltError, MisuseError
 from torchbft.primitives.runspec import Task
@@ -171,12 +172,10 @@ KINDS = {
     **{"fsdp3": slice(1, 2), "hsdp": slice(1, 2), "2d": slice(1, 3)},
 }
 """The cases of each kind of job. Many ranks are slow on few cores."""
-SLOW_KINDS = ("fsdp", "hsdp", "2d")
+MARKS = {"fsdp": [pytest.mark.slow], "hsdp": [pytest.mark.release], "2d": [pytest.mark.slow]}
 
 
-@pytest.mark.parametrize(
-    "kind", [pytest.param(kind, marks=[pytest.mark.slow] * (kind in SLOW_KINDS)) for kind in KINDS]
-)
+@pytest.mark.parametrize("kind", [pytest.param(kind, marks=MARKS.get(kind, [])) for kind in KINDS])
 def test_a_job_sends_the_bytes_of_one_process(kind, tmp_path):
     cases = dict([*CASES.items()][KINDS[kind]])
 
@@ -298,6 +297,7 @@ def test_only_payload_bytes_reach_rank_0_with_compact_and_overlap(remote, monkey
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="ranks find each other's files in /proc")
+@pytest.mark.covering
 @pytest.mark.parametrize("remote", [None, 1])
 @pytest.mark.parametrize("kind", ["columns", "ddp"])
 def test_only_a_rank_on_another_host_moves_tensors_through_rank_0(
@@ -355,7 +355,7 @@ def test_a_damaged_file_of_one_rank_is_dropped_by_all(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("remote", [None, 1])
+@pytest.mark.parametrize("remote", [None, further(1)])
 def test_a_member_restarts_with_other_world_sizes(tmp_path, monkeypatch, remote):
     """With ``remote``, the second job cannot read the files that the first one's ranks wrote."""
     run = run_of(private=True, local=["block.0.bias"])
@@ -400,7 +400,7 @@ def trained(kind, *, make=torch.optim.AdamW, prepare=lambda model: None, folder=
     ("kind", "shares"),
     [
         pytest.param("hsdp", 4, marks=pytest.mark.slow),
-        pytest.param("2d", 2, marks=pytest.mark.slow),
+        further("2d", 2),
         ("tp", 1),
     ],
 )

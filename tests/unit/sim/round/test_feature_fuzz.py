@@ -7,6 +7,7 @@ import pytest
 from msgspec import structs
 
 from checks import raises
+from thinning import further
 from torchbft.cli.main import main
 from torchbft.features.audit.ledger import rules as audit
 from torchbft.features.audit.ledger import selection
@@ -33,8 +34,9 @@ def sim(capsys, *options):
 
 
 @pytest.mark.slow
-def test_a_short_sweep_runs_every_feature_and_finds_nothing(capsys):
-    code, data = sim(capsys, "--features", "all", "--seeds", "12", "--peers=4", "--byzantine=1")
+@pytest.mark.parametrize("seeds", ["9-12", further("12")])
+def test_a_short_sweep_runs_every_feature_and_finds_nothing(capsys, seeds):
+    code, data = sim(capsys, "--features", "all", "--seeds", seeds, "--peers=4", "--byzantine=1")
     assert (code, data["failures"]) == (0, [])
     assert tuple(data["features"]) == ALL
     assert min(data["features"].values()) > 0

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from credit_runs import NAMES, in_round, play, staked_run
+from thinning import further
 from torchbft.features.audit.ledger import cases
 from torchbft.features.credit.ledger.bridge import stake_state
 from torchbft.features.credit.ledger.seats import PATIENT_ROUNDS
@@ -44,7 +45,7 @@ def play_more(harness, rounds):
     play(harness, in_round(harness, harness.state.current.number + rounds))
 
 
-@pytest.mark.parametrize("guests", ["xy", pytest.param("rstuvwxyz", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("guests", ["xy", further("rstuvwxyz")])
 def test_guests_that_vanish_together_cost_two_rounds_and_can_return(guests):
     harness, churn = seated(guests)
     for name in guests:

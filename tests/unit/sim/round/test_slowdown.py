@@ -111,7 +111,7 @@ def test_when_a_larger_honest_update_counts(sizes, settings, reason, monkeypatch
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("peers", "seed"),
-    [(4, 0), (4, 1), (4, 4), (4, 5), (7, 0), *(further(4, x) for x in (2, 3, 6, 7)), further(7, 1)],
+    [(4, 0), (4, 5), *(further(4, x) for x in (1, 2, 3, 4, 6, 7)), further(7, 0), further(7, 1)],
 )
 def test_drawn_jobs_stay_within_the_bound(peers, seed):
     assert slowdown.run(seed, peers, (peers - 1) // 3).violations == []
