@@ -57,6 +57,7 @@ test-slow: $(READY) cometbft chain test-contract ## all other tests: CometBFT, p
 
 test-release: $(READY) cometbft chain ## the further seeds and combinations that no other target runs
 	TEST_RELEASE=1 $(PYTEST)
+	$(BIN)/python benchmarks/attacks.py --attacks sign_flip --seeds 0 --rounds 20 --json
 
 test-compute: $(READY) ## of the tests that `make test` leaves, those that only compute
 	$(PYTEST) $(REMAINING) $(COMPUTE)

@@ -176,9 +176,7 @@ def test_a_copy_would_be_found():
     assert extra_bytes(hoarding, run) >= 4 * PARAMETERS
 
 
-@pytest.mark.parametrize(
-    "codec", [COMPACT, TWO_BITS, MASK], ids=["compact", "two bits", "mask"]
-)
+@pytest.mark.parametrize("codec", [COMPACT, TWO_BITS, MASK], ids=["compact", "two bits", "mask"])
 def test_the_forecast_is_a_little_above_the_peak(codec, monkeypatch):
     assert resources.DEVICE_BLOCK_VALUES == box.DEVICE_BLOCK_VALUES
     monkeypatch.setattr(box, "DEVICE_BLOCK_VALUES", 1 << 18)
