@@ -55,7 +55,7 @@ test-all: $(READY) ## all quick tests; they need no network, Go or root
 test-slow: $(READY) cometbft chain test-contract ## all other tests: CometBFT, pretrained models, long sweeps
 	$(PYTEST) -m slow
 
-test-release: $(READY) cometbft chain ## the further seeds and combinations that no other target runs
+test-release: $(READY) cometbft chain ## the further seeds and combinations that no other target runs, and a short attack benchmark
 	TEST_RELEASE=1 $(PYTEST)
 	$(BIN)/python benchmarks/attacks.py --attacks sign_flip --seeds 0 --rounds 20 --json
 

@@ -35,7 +35,7 @@ os.environ.setdefault("OMP_WAIT_POLICY", "passive")
 signal.signal(signal.SIGINT, signal.default_int_handler)
 # Simulations allocate millions of short-lived objects, and hardly any cycles.
 gc.set_threshold(20_000)
-# Or each worker of a DataLoader would import these.
+# A DataLoader's workers fork from a server, so it imports these once for all of them.
 multiprocessing.set_forkserver_preload(["pytest", "torch", "torchbft.pytorch.session"])
 
 

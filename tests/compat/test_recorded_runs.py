@@ -14,6 +14,7 @@ from torchbft.verify.run import verify
 
 VERSIONS = (4, 5, 6, 7, 8)
 RESUMED = [x if x in (VERSIONS[0], VERSIONS[-2]) else further(x) for x in VERSIONS]
+"""CI resumes the oldest version, and the one that users upgrade from."""
 RUNS = (
     *("public", "chain", "loop", "sites", "sharded", "private"),
     *("rollouts", "trainer", "lightning", "gossip"),

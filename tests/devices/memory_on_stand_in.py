@@ -148,7 +148,7 @@ def extra_bytes(script, run):
 @pytest.mark.parametrize(
     ("script", "codec", "overlap"),
     [
-        pytest.param(loop, COMPACT, False, id="loop, compact", marks=pytest.mark.release),
+        pytest.param(loop, COMPACT, False, id="loop, compact"),
         pytest.param(fsdp2, COMPACT, True, id="FSDP2, compact, overlap"),
         pytest.param(
             partial(loop, discards=False),

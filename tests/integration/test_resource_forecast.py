@@ -7,7 +7,6 @@ import sys
 import threading
 import time
 from contextlib import ExitStack, suppress
-from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -37,7 +36,7 @@ pytestmark = [
 class Peak:
     """The largest value of a function, sampled in the background."""
 
-    def __init__(self, read, seconds=0.02):
+    def __init__(self, read, seconds=0.01):
         self.first = self.largest = read()
         threading.Thread(target=self._sample, args=[read, seconds], daemon=True).start()
 
@@ -54,7 +53,7 @@ def anonymous_bytes(pid):
 
 
 def disk_bytes(folder):
-    paths = (f"{parent}/{name}" for parent, *names in os.walk(folder) for name in chain(*names))
+    paths = (f"{parent}/{name}" for parent, dirs, names in os.walk(folder) for name in dirs + names)
     files = {found.st_ino: found for found in map(os.stat, paths)}
     return sum(512 * found.st_blocks for found in files.values())
 
@@ -84,7 +83,7 @@ def train(name):
         step(data[:8])
     plain, folder = trainer.largest, Path("peers", name)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4)
-    disk = Peak(lambda: disk_bytes(folder), 0.2)
+    disk = Peak(lambda: disk_bytes(folder), 0.05)
     swarm = torchbft.join("run.toml", model, optimizer, name=name, private=True, progress=False)
     swarm.score_with(lambda model, batch: model(batch))
     while not (folder / "status.json").exists():

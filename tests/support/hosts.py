@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from torchbft.storage.lock import lock_holder
-from warm_python import BEFORE_MODELS, WITH_FRAMEWORKS, warm_python
+from warm_python import GPU_SAFE_MODULES, WITH_FRAMEWORKS, warm_python
 
 ROOT = Path(__file__).resolve().parents[2]
 SECONDS = 300.0
@@ -73,7 +73,7 @@ class Hosts:
     def __init__(self, root, names, network=None, gpu=None):
         self.root, self.names, self._network = root, list(names), network
         self.env = {**os.environ, "PYTHONUNBUFFERED": "1", **(gpu or {})}
-        self._python = warm_python(BEFORE_MODELS, gpu) if gpu else warm_python(WITH_FRAMEWORKS)
+        self._python = warm_python(GPU_SAFE_MODULES, gpu) if gpu else warm_python(WITH_FRAMEWORKS)
         self.own_env = {}
         self._commands = []
         for name in names:

@@ -50,7 +50,7 @@ WITH_TORCHBFT = (
     "torchbft.pytorch.session",
     "torchbft.verify.run",
 )
-BEFORE_MODELS = (*WITH_TORCHBFT, "torch._inductor.compile_fx", "transformers.generation.utils")
+GPU_SAFE_MODULES = (*WITH_TORCHBFT, "torch._inductor.compile_fx", "transformers.generation.utils")
 """As much of transformers as a process can import without initializing CUDA."""
 WITH_FRAMEWORKS = (*WITH_TORCHBFT, "transformers.trainer", "peft.tuners.lora.bnb", "lightning")
 """Not for a test that downloads a model or has a GPU.

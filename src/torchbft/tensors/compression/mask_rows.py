@@ -104,7 +104,7 @@ class MaskRows(RoundRows):
 def _multiply_where_set_(
     block_NB: Tensor, packed: Sequence[Array | None], span: slice, factor: int
 ) -> None:
-    """Multiply the values of a span whose bit is set. None stands for an update without any."""
+    """Multiply each value whose bit is set. ``packed`` has each update's bits, or None."""
     stored = slice(span.start >> 3, (span.stop + 7) >> 3)
     unset = np.zeros(stored.stop - stored.start, np.uint8)
     rows = np.stack([unset if own is None else own[stored] for own in packed])

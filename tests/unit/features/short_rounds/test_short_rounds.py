@@ -115,7 +115,6 @@ class Simulation:
         return self.finish()
 
 
-@pytest.mark.covering
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("slowness", [5.0, 20.0])
 def test_a_slow_member_counts_in_every_round_within_the_bound(slowness, overlap):

@@ -297,7 +297,6 @@ def test_only_payload_bytes_reach_rank_0_with_compact_and_overlap(remote, monkey
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="ranks find each other's files in /proc")
-@pytest.mark.covering
 @pytest.mark.parametrize("remote", [None, 1])
 @pytest.mark.parametrize("kind", ["columns", "ddp"])
 def test_only_a_rank_on_another_host_moves_tensors_through_rank_0(
