@@ -77,7 +77,7 @@ def test_public_pretraining(tmp_path, stand_in):
             hosts.run(name, "torchbft stop")
         for member in members:
             member.finish()
-        hosts.run("a", finish)
+        assert "suspended" not in "".join(hosts.run("a", finish))
     assert (tmp_path / "a" / "export" / "config.json").exists()
 
 

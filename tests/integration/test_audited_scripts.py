@@ -101,7 +101,7 @@ def train_step(model, optimizer, batch):
     optimizer.step()
 
 
-def train_loop(name, layout="", rate=0.01):
+def train_loop(name, layout="", rate=0.01, is_done=lambda swarm: False):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(6, 400), nn.Tanh(), nn.Linear(400, 3))
     if layout == "fsdp":
@@ -116,6 +116,8 @@ def train_loop(name, layout="", rate=0.01):
     for batch in swarm.batches(data):
         train_step(model, optimizer, batch)
         scheduler.step()
+        if is_done(swarm):
+            break
     assert swarm.over.status == "finished"
 
 
@@ -136,3 +138,23 @@ def test_jobs_of_every_kind_pass_with_overlap_once_a_wrong_rate_is_corrected():
     assert all(records[name].passed and not records[name].failed for name in "abcd")
     assert {audit.outcome for audit in audits} == {"passed"}
     assert {audit.auditor for audit in audits} >= {"a", "b"}
+
+
+def test_audits_of_the_last_round_pass_after_a_vote_to_stop():
+    """a and b leave their loops after voting. c and d go on, and wait for those two's updates."""
+
+    def script(name):
+        def is_done(swarm):
+            if swarm.round >= 2:
+                swarm.stop()
+            return swarm.round >= 2 and name in "ab"
+
+        if name == "a":
+            run_ranks(2, lambda _: train_loop(name, "ddp", is_done=is_done))
+        else:
+            train_loop(name, is_done=is_done)
+
+    create_run(f"--rounds 100 --inner-steps 4 --batch-size 8 --samples {SAMPLES} --overlap")
+    records, audits = run_members(script)
+    assert all(record.passed and not record.open for record in records.values())
+    assert {audit.outcome for audit in audits} == {"passed"}

@@ -194,8 +194,8 @@ class NodeLink:
     def poll(self, timeout: float = 0.0) -> RunOver | None:
         """Return how the run ended if it has, waiting up to ``timeout`` seconds for that.
 
-        May be called at any time after ``start``. Between ``submit`` and ``outcome``, that needs
-        overlap.
+        With a timeout, first run the side jobs until ``signals`` change. May be called at any time
+        after ``start``. Between ``submit`` and ``outcome``, that needs overlap.
         """
         return None
 

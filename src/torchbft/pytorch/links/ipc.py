@@ -194,6 +194,8 @@ class ProcessLink(NodeLink):
 
     def poll(self, timeout: float = 0.0) -> RunOver | None:
         self.jobs.run_share(lambda: not timeout and self.signals().has_outcome)
+        if timeout:
+            self.jobs.run_while_idle(self.signals)
         deadline = time.monotonic() + timeout
         while self._ended is None and not self._left:
             if self._unread and _ends_run(self._unread[-1]):

@@ -83,7 +83,8 @@ class JobRunner:
 
     Attributes:
         reply: As given.
-        is_paused: Makes ``run_share`` do nothing. It must be equal on all ranks.
+        is_paused: Makes ``run_share`` and ``run_while_idle`` do nothing. It must be equal on all
+            ranks.
         forward: If set, it takes the arguments of ``add`` for a job that has no handler here.
     """
 
@@ -181,6 +182,16 @@ class JobRunner:
             self.run_until(lambda: self._ranks.broadcast(time.monotonic() >= until))
             self._credit = min(until - time.monotonic(), 0.0)
         self._paused_at = time.monotonic()
+
+    def run_while_idle(self, news: Callable[[], object]) -> None:
+        """While the trainer only waits, run all jobs, until ``news()`` returns another value.
+
+        A job ages only when a round opens, so after a vote to stop it would never be overdue.
+        """
+        if self._jobs and not self.is_paused:
+            known = news()
+            self.run_until(lambda: news() != known)
+            self._paused_at = time.monotonic()
 
     def _run_kind(self, is_interrupted: Callable[[], bool]) -> bool:
         """Take steps in one entry of a context, and return whether to go on with another."""

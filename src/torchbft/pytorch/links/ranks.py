@@ -101,6 +101,7 @@ class RankClient(NodeClient):
         self.jobs.run_share(lambda: not timeout and self.signals().has_outcome)
         if not timeout:
             return None
+        self.jobs.run_while_idle(self.signals)
         own_poll = super().poll
         over = self._wait(lambda _: own_poll(timeout))
         return cast(RunOver | None, self._share_reply(over))
