@@ -22,6 +22,7 @@ from torchbft.net.ports import free_ports
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import load_run
 from torchbft.pytorch.links.ipc import ProcessLink
+from torchbft.pytorch.round.stop_vote import StopVote
 from torchbft.verify.run import verify
 
 pytestmark = [
@@ -143,12 +144,20 @@ def test_jobs_of_every_kind_pass_with_overlap_once_a_wrong_rate_is_corrected():
 def test_audits_of_the_last_round_pass_after_a_vote_to_stop():
     """a and b leave their loops after voting. c and d go on, and wait for those two's updates."""
 
+    def wait_only_for_the_votes(vote, seconds):
+        while not vote._node.signals().is_stop_decided:
+            if (over := vote._node.poll(0.01)) is not None:
+                return over
+        return None
+
     def script(name):
         def is_done(swarm):
             if swarm.round >= 2:
                 swarm.stop()
             return swarm.round >= 2 and name in "ab"
 
+        if name == "b":  # its audits outlast its time limit for the votes
+            StopVote._judge_until_over = wait_only_for_the_votes
         if name == "a":
             run_ranks(2, lambda _: train_loop(name, "ddp", is_done=is_done))
         else:

@@ -191,6 +191,10 @@ class CommitsClosed(wire.Wire, frozen=True, tag="commits-closed"):
     round: wire.Count
 
 
+class StopDecided(wire.Wire, frozen=True, tag="stop-decided"):
+    """Node to trainer: the vote to stop has passed, and the run ends after its last audits."""
+
+
 class OpenRound(wire.Wire, frozen=True, tag="open"):
     """Node to trainer: train this round.
 
@@ -271,6 +275,7 @@ IpcMessage = (
     | OpenRound
     | CutRound
     | CommitsClosed
+    | StopDecided
     | CloseRound
     | TrainerWarning
     | EndRun

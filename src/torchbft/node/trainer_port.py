@@ -142,6 +142,11 @@ class TrainerPort:
         self._closed = round_
         self._send_closed()
 
+    def stop_decided(self) -> None:
+        """Keep a trainer that has left its loop from giving up on the end of the run."""
+        if self._begun and not self.is_idle:
+            self._send(ipc.StopDecided())
+
     def submitted(self) -> None:
         """Note that the trainer has submitted its round and waits for the result."""
         self._submitted = True

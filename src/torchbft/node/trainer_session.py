@@ -23,7 +23,7 @@ from torchbft.primitives.ids import Round
 from torchbft.primitives.telemetry import LEFT
 from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.ledger.assignment import Assignment, sample_count, sample_indices
-from torchbft.protocols.round.ledger.events import CommitmentsClosed
+from torchbft.protocols.round.ledger.events import CommitmentsClosed, RunStopped
 from torchbft.protocols.round.ledger.jury import panel_of
 from torchbft.protocols.round.ledger.messages import derive_secret
 from torchbft.protocols.round.roles import interface as rounds
@@ -93,10 +93,12 @@ class TrainerSession:
         self._port.cut(effect.round)
 
     def on_block(self, block: BlockCommitted) -> None:
-        """Tell a trainer that runs ahead when the slowest member has caught up."""
-        for event in block.events if self._node.run.training.is_overlapped else ():
-            if isinstance(event, CommitmentsClosed):
+        """Pass on what a trainer waits for: the slowest commitment, or the votes to stop."""
+        for event in block.events:
+            if isinstance(event, CommitmentsClosed) and self._node.run.training.is_overlapped:
                 self._port.commits_closed(event.round)
+            elif isinstance(event, RunStopped):
+                self._port.stop_decided()
 
     def report_differences(self) -> None:
         """Let the trainer know how the others differ. Light members cannot outvote a committee."""

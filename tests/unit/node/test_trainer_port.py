@@ -22,6 +22,7 @@ from torchbft.node.ipc import (
     IpcEndpoint,
     Leave,
     OpenRound,
+    StopDecided,
     SubmitUpdate,
     TrainerHello,
     endpoint_pair,
@@ -350,3 +351,11 @@ def test_closed_commitments_are_reported_once_after_the_submission(
     assert wired.next_message() == CommitsClosed(0)
     wired.port.commits_closed(0)
     assert wired.is_quiet()
+
+
+def test_a_decided_stop_is_reported_only_to_a_trainer_that_has_begun(wired: Wired) -> None:
+    wired.port.stop_decided()
+    assert wired.is_quiet()
+    wired.begin()
+    wired.port.stop_decided()
+    assert wired.next_message() == StopDecided()

@@ -127,11 +127,13 @@ class Signals(NamedTuple):
         last_cut_round: The last round that this member should end early.
         last_closed_round: With overlap, the last submitted round that waits for no further
             commitment. None if the link cannot tell.
+        is_stop_decided: The vote to stop has passed.
     """
 
     has_outcome: bool = False
     last_cut_round: int = -1
     last_closed_round: int | None = None
+    is_stop_decided: bool = False
 
 
 class NodeLink:

@@ -57,6 +57,7 @@ class ProcessLink(NodeLink):
         self._ended: RunOver | None = None
         self._cut = -1
         self._closed = -1
+        self._is_stop_decided = False
         self.jobs = JobRunner(self._finish_job)
 
     def start(self, initial: AgreedState) -> AgreedState:
@@ -172,7 +173,7 @@ class ProcessLink(NodeLink):
     def signals(self) -> Signals:
         while not (self._unread or self._left or self._ended) and self._endpoint.has_message(0):
             self._read()
-        return Signals(bool(self._unread), self._cut, self._closed)
+        return Signals(bool(self._unread), self._cut, self._closed, self._is_stop_decided)
 
     def vote_stop(self) -> None:
         self._send(ipc.VoteStop())
@@ -237,16 +238,19 @@ class ProcessLink(NodeLink):
 
     def _read(self) -> None:
         delivery = self._endpoint.receive()
-        if delivery is not None and isinstance(delivery.message, ipc.TrainerWarning):
-            _log.warning("%s", delivery.message.text)
-        elif delivery is not None and isinstance(delivery.message, ipc.CutRound):
-            self._cut = delivery.message.round
-        elif delivery is not None and isinstance(delivery.message, ipc.CommitsClosed):
-            self._closed = delivery.message.round
-        elif delivery is not None and isinstance(delivery.message, ipc.StartJob):
-            self.jobs.add(delivery.message.kind, delivery.take(), delivery.message.age)
-        else:
-            self._unread.append(delivery)
+        match delivery and delivery.message:
+            case ipc.TrainerWarning(text=text):
+                _log.warning("%s", text)
+            case ipc.CutRound(round=number):
+                self._cut = number
+            case ipc.CommitsClosed(round=number):
+                self._closed = number
+            case ipc.StopDecided():
+                self._is_stop_decided = True
+            case ipc.StartJob(kind=kind, age=age) if delivery is not None:
+                self.jobs.add(kind, delivery.take(), age)
+            case _:
+                self._unread.append(delivery)
 
     def _finish_job(self, kind: str, result: bytes, error: str) -> None:
         self._send(ipc.JobDone(kind, error[: ipc.MAX_TEXT_CHARS]), result)

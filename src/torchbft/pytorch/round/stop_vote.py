@@ -71,6 +71,9 @@ class StopVote:
                 # A second vote asks to end without the review or its repair.
                 self._node.link.vote_stop()
             over = over or self._judge_until_over((1 - REVIEW_SHARE) * STOP_SECONDS)
+        # The last audits can take longer, and a member that has left would not answer its own.
+        while over is None and self._node.signals().is_stop_decided:
+            over = self._node.poll(_POLL_SECONDS)
         if over is None:
             self._notices.once(
                 "too few members voted to stop, so the run continues without this member;"
