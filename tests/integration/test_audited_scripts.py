@@ -5,9 +5,11 @@ import re
 from contextlib import ExitStack
 from pathlib import Path
 
+import lightning
 import pytest
 import torch
 import torch.distributed as dist
+import transformers
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -17,6 +19,7 @@ import torchbft
 from audit_tasks import SAMPLES, Plain
 from checks import raises
 from rank_processes import run_ranks
+from thinning import further
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
 from torchbft.primitives.errors import ConfigError
@@ -68,6 +71,11 @@ def run_members(script):
         assert [process.exitcode for process in processes] == [0] * 4
     audits = verify(Path()).audits
     return {member.name: member for member in audits.summary.members}, audits.audits
+
+
+def assert_spotless(records, audits):
+    assert all(x.passed and not (x.open or x.flagged) for x in records.values()), records
+    assert {audit.outcome for audit in audits} == {"passed"}
 
 
 @pytest.fixture(autouse=True)
@@ -164,6 +172,36 @@ def test_audits_of_the_last_round_pass_after_a_vote_to_stop():
             train_loop(name, is_done=is_done)
 
     create_run(f"--rounds 100 --inner-steps 4 --batch-size 8 --samples {SAMPLES} --overlap")
-    records, audits = run_members(script)
-    assert all(record.passed and not record.open for record in records.values())
-    assert {audit.outcome for audit in audits} == {"passed"}
+    assert_spotless(*run_members(script))
+
+
+class StopTrainer(transformers.EarlyStoppingCallback):
+    def on_train_begin(self, *_, **__):
+        """It needs no evaluations."""
+
+    def on_step_end(self, args, state, control, **_):
+        if state.global_step == 6:
+            self.early_stopping_patience_counter = self.early_stopping_patience
+            control.should_training_stop = True
+
+
+class StopLightning(lightning.pytorch.callbacks.EarlyStopping):
+    def on_train_epoch_end(self, trainer, *_):
+        self.stopped_epoch = trainer.current_epoch
+        trainer.should_stop = trainer.current_epoch == 1
+
+
+@pytest.mark.parametrize("framework", ["Trainer", further("Lightning")])
+def test_audits_pass_after_a_framework_stops_early(framework):
+    def script(name):
+        run = load_run(Path("run.toml"))
+        member = members.FrameworkMember(run, run_file="run.toml", options={"name": name})
+        if framework == "Trainer":
+            members.hf_trainer(member, others=[StopTrainer()]).train()
+        else:
+            stop = StopLightning("loss")
+            members.lightning_trainer(member, others=[stop]).fit(members.Module(member))
+        assert member.callback.swarm.over.status == "finished"
+
+    create_run("--rounds 4 --inner-steps 4 --batch-size 4 --samples 20")
+    assert_spotless(*run_members(script))

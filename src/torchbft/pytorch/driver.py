@@ -474,7 +474,8 @@ class LoopDriver:
             self._hooks.remove_from_model()
         else:
             self._hooks.remove()
-        with closing(self.ranks):
+        with closing(self.ranks), ExitStack() as cleanup:
+            cleanup.callback(self.extensions.end_jobs)
             self.cycle.leave()
 
     def close(self, *, is_deliberate: bool) -> Exception | None:

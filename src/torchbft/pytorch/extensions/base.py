@@ -219,7 +219,10 @@ class TrainerExtension:
         return None
 
     def close(self) -> None:
-        """Take note that the member leaves."""
+        """Take note that the member leaves its loop. After a vote to stop, side jobs still run."""
+
+    def end_jobs(self) -> None:
+        """Remove what the side jobs needed, since the member has left the run."""
 
 
 TRAINER_PARTS: Layer[type[TrainerExtension]] = Layer("trainer")
@@ -288,3 +291,8 @@ class TrainerExtensions(TrainerExtension):
         """Call each extension."""
         for item in self._all:
             item.close()
+
+    def end_jobs(self) -> None:
+        """Call each extension."""
+        for item in self._all:
+            item.end_jobs()

@@ -239,9 +239,13 @@ class LoopAudits(TrainerExtension):
             self._watch.expect(None, lambda: self._on_step_function(index + 1))
 
     def close(self) -> None:
-        """Stop watching the loop, and remove the replicas' hooks."""
+        """Stop watching the loop."""
         if self._replica is not None:
             self._watch.disarm()
+
+    def end_jobs(self) -> None:
+        """Remove the replicas' hooks, without which a replay sees no gradients."""
+        if self._replica is not None:
             self._replica.work.hooks.close()
             self._checker.work.hooks.close()
 
