@@ -260,7 +260,8 @@ def train_or_explain(run_file: Path, name: str, options: TrainingOptions, *, as_
     if options.is_training(run):
         return _train(run_file, name, options, as_json=as_json)
     private = ", private=True" if run.data.mode == "private" else ""
-    script = f'run your script, which calls torchbft.join("{run_file}", model, optimizer{private})'
+    call = f'torchbft.join("{run_file}", model, optimizer{private})'
+    script = f"run your script, which calls {call} or has a SwarmCallback"
     files = {"--task": options.task, "--data": options.data}
     flags = "".join(f" {flag} {shell_path(value)}" for flag, value in files.items() if value)
     command = f"torchbft join {shell_path(run_file)}{flags}"

@@ -10,8 +10,8 @@ from torchbft.sim.round.harness import simulated_run
 @pytest.mark.parametrize(
     ("seconds", "line", "needs_action"),
     [
-        (120.0, "c costs 40 % of each round (slow link: transfers 120 s)", True),
-        (6.0, "c costs 2 % of each round (slow link: transfers 6.00 s)", False),
+        (120.0, "c costs 40 % of each round (slow link; late by 120 s in transfers)", True),
+        (6.0, "c costs 2 % of each round (slow link; late by 6.00 s in transfers)", False),
         (1.0, "", False),
     ],
 )

@@ -45,12 +45,12 @@ class MemberDelay(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         parts = (
-            f"{PHASES[phase]} {seconds:.{2 if seconds < 10 else 0}f} s"
+            f"{seconds:.{2 if seconds < 10 else 0}f} s in {PHASES[phase]}"
             for phase, seconds in self.phases.items()
         )
         return (
             f"{self.member} costs {100 * self.share:.0f} % of each round"
-            f" ({CAUSES[self.cause]}: {', '.join(parts)})"
+            f" ({CAUSES[self.cause]}; late by {', '.join(parts)})"
         )
 
 
