@@ -19,7 +19,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from functools import cache
 from itertools import accumulate, pairwise
 
 import numpy as np
@@ -202,19 +201,11 @@ def quantise(values_B: Tensor) -> tuple[Array, Array]:
     return codes.scales_R.cpu().numpy(), codes.codes_RW.cpu().numpy()
 
 
-@cache
-def _units() -> Array:
-    """Return the value of the code 1 with each scale, as a column."""
-    ones, scales = np.ones((256, 1), np.int8), np.arange(256, dtype=np.uint8)
-    return _INT8.values(Codes(torch.from_numpy(ones), torch.from_numpy(scales))).numpy()
-
-
 def _values(scales_K: Array, codes_SW: Array, device: torch.device = _CPU) -> Tensor:
     """Return the flat values of some blocks. This is the reference for ``expand_blocks``."""
     sent_S = np.flatnonzero(scales_K).astype(np.int32)
-    # Looking the scales up on the host leaves an accelerator a single multiplication.
-    units_S1 = torch.from_numpy(_units()[scales_K[sent_S]])
-    values_SW = torch.from_numpy(codes_SW).to(device) * units_S1.to(device)
+    sent = (torch.from_numpy(each).to(device) for each in (codes_SW, scales_K[sent_S]))
+    values_SW = _INT8.values(Codes(*sent))
     if len(sent_S) == len(scales_K):
         return values_SW.view(-1)
     values_KW = values_SW.new_zeros(len(scales_K), WIDTH)
