@@ -143,7 +143,7 @@ class TrainerPort:
         self._send_closed()
 
     def stop_decided(self) -> None:
-        """Keep a trainer that has left its loop from giving up on the end of the run."""
+        """Report that the vote to stop has passed, so that the trainer stays for its audits."""
         if self._begun and not self.is_idle:
             self._send(ipc.StopDecided())
 

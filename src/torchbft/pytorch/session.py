@@ -556,8 +556,8 @@ class Swarm:
 
         Keep looping: every member's loop then ends with the final model. With screening, that model
         gets a trial first. A member that leaves after voting waits up to a minute for the other
-        votes, judges in that trial and answers its last audits, but trains no round of repair. In a
-        job, call it on all ranks.
+        votes and judges in that trial, but trains no round of repair. If the vote passes, it also
+        waits for the last audits. In a job, call it on all ranks.
 
         Raises:
             MisuseError: This member has left, or the run's format has no stop votes.

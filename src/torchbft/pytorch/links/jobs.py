@@ -184,9 +184,9 @@ class JobRunner:
         self._paused_at = time.monotonic()
 
     def run_while_idle(self, news: Callable[[], object]) -> None:
-        """While the trainer only waits, run all jobs, until ``news()`` returns another value.
+        """While the trainer has nothing to do, run jobs until the result of ``news()`` changes.
 
-        A job ages only when a round opens, so after a vote to stop it would never be overdue.
+        They need not be overdue: a job ages when a round opens, and none does after a vote to stop.
         """
         if self._jobs and not self.is_paused:
             known = news()
