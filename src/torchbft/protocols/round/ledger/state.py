@@ -8,7 +8,6 @@ proposer or clock reading. Tuples of members are sorted by name.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import deque
 from collections.abc import Callable, Set
 from contextlib import suppress
 from enum import StrEnum
@@ -635,17 +634,19 @@ def with_tx(
 def cache_by_identity[W: Wire, R](function: Callable[[W], R]) -> Callable[[W], R]:
     """Cache a function of an immutable round or state for the most recent few objects.
 
-    The cache is keyed by identity because hashing a round costs more than most queries.
+    The cache is keyed by identity because hashing a round costs more than most queries. It is
+    replaced and never changed, since another thread may be reading it.
     """
-    cache: deque[tuple[W, R]] = deque(maxlen=CACHED_STATES)
+    cache: tuple[tuple[W, R], ...] = ()
 
     @wraps(function)
     def lookup(current: W) -> R:
+        nonlocal cache
         for key, value in cache:
             if key is current:
                 return value
         value = function(current)
-        cache.append((current, value))
+        cache = ((current, value), *cache[: CACHED_STATES - 1])
         return value
 
     return lookup
