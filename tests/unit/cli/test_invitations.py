@@ -18,7 +18,7 @@ import pytest
 from msgspec.structs import replace
 
 from checks import raises
-from torchbft.cli.main import main
+from parallel_commands import run_together
 from torchbft.cometbft import binary, install
 from torchbft.net import admission
 from torchbft.net.ports import free_ports
@@ -100,8 +100,7 @@ def test_four_members_end_with_one_run_file_that_all_have_signed(founder: Founde
         ["join", c, "--yes", "--dir", founder.root / "c", "--behind-nat"],
         ["join", anyone, "--yes", "--dir", founder.root / "d", "--name", "d", "--no-vote"],
     ]
-    with ThreadPoolExecutor(4) as pool:
-        assert list(pool.map(lambda words: main([*map(str, words)]), commands)) == [0] * 4
+    run_together(commands)
     (run,) = {load_run(founder.root / name / "run.toml") for name in "abcd"}
     assert run.countersigned_by() == ("a", "b", "c", "d")
     assert [(m.host, m.validator) for m in run.members[1:]] == [

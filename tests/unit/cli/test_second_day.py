@@ -2,7 +2,6 @@
 
 import json
 import shutil
-from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
@@ -12,6 +11,7 @@ from msgspec.structs import replace
 from safetensors.torch import load_file
 
 from checks import raises
+from parallel_commands import run_together
 from run_directories import VERIFIED, SimulatedRun
 from torchbft.cli.main import main
 from torchbft.features.metrics.interface import signed
@@ -204,12 +204,10 @@ def test_one_command_per_member_continues_a_run_and_a_late_member_uses_a_copy(pl
     *sites, late = apart(place)
     parent = load_run(place / "run.toml")
     options = ["--best --rounds 7 --set outer.learning_rate=0.25", *["--from peer-a"] * 2]
-
-    def agree(site, words):
-        return main(["continue", str(site / "run.toml"), "--yes", "--wait", "3", *words.split()])
-
-    with ThreadPoolExecutor(3) as pool:
-        assert list(pool.map(agree, sites, options)) == [0] * 3
+    run_together([
+        ["continue", site / "run.toml", "--yes", "--wait", 3, *words.split()]
+        for site, words in zip(sites, options, strict=True)
+    ])  # fmt: skip
     _, err = command("continue", late / "run.toml", "--file", sites[0] / "run.toml", "--yes")
     assert "outer.learning_rate: 0.7 -> 0.25" in err
     assert "discarding 1 later" in err
