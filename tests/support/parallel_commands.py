@@ -11,7 +11,7 @@ from torchbft.cli.main import main
 # Unless this variable is set, typer sets and deletes it while it parses, which races among threads.
 @patch.dict(os.environ, PYDANTIC_DISABLE_PLUGINS="1")
 def run_together(commands):
-    """Assert that all commands succeed. Fail at the first error, as the rest may wait for ever."""
+    """Run each command in a thread. Fail at the first error, since the others may never end."""
     results = SimpleQueue()
 
     def run(words):

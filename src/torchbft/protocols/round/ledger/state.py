@@ -634,8 +634,8 @@ def with_tx(
 def cache_by_identity[W: Wire, R](function: Callable[[W], R]) -> Callable[[W], R]:
     """Cache a function of an immutable round or state for the most recent few objects.
 
-    The cache is keyed by identity because hashing a round costs more than most queries. It is
-    replaced and never changed, since another thread may be reading it.
+    The cache is keyed by identity because hashing a round costs more than most queries. Each miss
+    builds a new tuple, since another thread may be iterating over the old one.
     """
     cache: tuple[tuple[W, R], ...] = ()
 
