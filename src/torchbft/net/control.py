@@ -260,8 +260,9 @@ class ControlChannel:
     Args:
         endpoint: Provides the roster and the connections.
         on_message: Called with ``(peer, message)``.
-        on_peer: Called with ``(neighbour, connected)``. A restart is reported as a disconnect
-            followed by a connect, so that the caller can resend what the peer lost.
+        on_peer: Called with ``(neighbour, connected)``. Each new connection is reported, so that
+            the caller can resend what was lost with the old one. A disconnect comes first if the
+            peer restarted, but need not if both members dialed.
         on_fault: Called with ``(peer, fault or None, reason)`` when an authenticated peer violates
             the channel's protocol.
     """
@@ -417,8 +418,8 @@ class ControlChannel:
         elif self._is_preferred(live) and not self._is_preferred(link):
             link.close("duplicate connection", "duplicate connection")
         else:
-            self._live[link.peer] = link
             live.close("replaced", "replaced")
+            self._activate(link)
 
     def _is_preferred(self, link: _ControlLink) -> bool:
         """Whether the member with the lower name dialed this connection."""

@@ -87,6 +87,19 @@ async def swarm(*names: str, host: str = "127.0.0.1") -> dict[str, ControlPeer]:
     return members
 
 
+async def connect(*members: ControlPeer) -> None:
+    """Connect members in turn. If two dialed each other, a message could be lost in the switch."""
+    for member in members:
+        member.channel.connect_all()
+        for other in members:
+            while other is not member and not are_connected(member, other):
+                await asyncio.sleep(0)
+
+
+def are_connected(one: ControlPeer, other: ControlPeer) -> bool:
+    return other.name in one.channel.connected() and one.name in other.channel.connected()
+
+
 async def close_all(members: dict[str, ControlPeer]) -> None:
     await asyncio.gather(*(member.close() for member in members.values()))
 
@@ -122,10 +135,8 @@ async def until(holds: Callable[[], bool], wake: Callable[[], Awaitable[Any]]) -
 def test_each_pair_of_members_uses_one_connection() -> None:
     async def scenario() -> None:
         members = await swarm("a", "b", "c", "d")
-        for member in members.values():
-            member.channel.connect_all()
+        await connect(*members.values())
         for name, member in members.items():
-            await until(lambda m=member: len(m.channel.connected()) == 3, member.peers.get)  # type: ignore[misc]
             member.channel.broadcast(b"from " + name.encode())
         for member in members.values():
             got = {await member.messages.get() for _ in range(3)}
@@ -141,9 +152,7 @@ def test_each_pair_of_members_uses_one_connection() -> None:
 def test_messages_keep_their_order_and_size() -> None:
     async def scenario() -> None:
         members = await swarm("a", "b")
-        for member in members.values():
-            member.channel.connect_all()
-        await members["a"].peers.get()
+        await connect(*members.values())
         sizes = [0, 1, 70_000, 2, control.WRITE_BYTES, MAX_CONTROL_BYTES, 3]
         sent = [os.urandom(size) for size in sizes]
         for message in sent:
@@ -179,25 +188,41 @@ def test_the_higher_name_connects_too_when_the_lower_cannot_dial(
     run(scenario)
 
 
-def test_simultaneous_dials_converge_on_one_connection(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(control, "SECOND_DIALER_DELAY", 0.0)
+def test_simultaneous_dials_converge_on_one_connection() -> None:
+    async def scenario() -> None:
+        members = await swarm("a", "b")
+        a, b = members["a"], members["b"]
+        await asyncio.gather(a.channel._dial(b.name), b.channel._dial(a.name))
+        while len(a.channel._links) > 1 or len(b.channel._links) > 1 or not are_connected(a, b):
+            await asyncio.sleep(0)
+        assert a.channel._live[b.name].dialed
+        assert not b.channel._live[a.name].dialed
+        a.channel.send(b.name, b"still there")
+        assert await b.messages.get() == ("a", b"still there")
+        await close_all(members)
+
+    run(scenario)
+
+
+def test_a_message_that_is_sent_upon_connecting_survives_a_replaced_connection() -> None:
+    """A node tells its setup only then, so the new connection has to be reported too."""
 
     async def scenario() -> None:
         members = await swarm("a", "b")
-        for member in members.values():
-            member.channel.connect_all()
-        for member in members.values():
-            await member.peers.get()
-        a, b = (members[name].channel for name in "ab")
-        while len(a._links) != 1 or len(b._links) != 1:
-            await asyncio.sleep(0)
-        assert a._live[PeerId("b")].dialed != b._live[PeerId("a")].dialed
-        assert members["a"].peers.empty()
-        assert members["b"].peers.empty()
-        a.send(PeerId("b"), b"still there")
-        assert await members["b"].messages.get() == ("a", b"still there")
+        a, b = members["a"], members["b"]
+        await connect(b, a)
+        b.channel._live[a.name].transport.pause_reading()  # as if the message were under way
+
+        async def greet() -> None:
+            while True:
+                if await a.peers.get() == ("b", True):
+                    a.channel.send(b.name, b"my setup")
+
+        greeter = asyncio.create_task(greet())
+        await a.channel._dial(b.name)
+        assert await b.messages.get() == ("a", b"my setup")
+        assert a.channel._live[b.name].dialed
+        greeter.cancel()
         await close_all(members)
 
     run(scenario)
@@ -209,8 +234,7 @@ def test_a_restarted_member_replaces_its_stale_connection() -> None:
     async def scenario() -> None:
         members = await swarm("a", "b")
         a, b = members["a"], members["b"]
-        a.channel.connect_all()
-        b.channel.connect_all()
+        await connect(a, b)
         assert await a.peers.get() == ("b", True)
         stale = b.channel._live[PeerId("a")]
         stale.transport.pause_reading()  # it neither responds nor closes
@@ -357,9 +381,7 @@ def test_a_member_cannot_impersonate_another() -> None:
     async def scenario() -> None:
         members = await swarm("a", "b", "c")
         a, b, c = (members[name] for name in "abc")
-        c.channel.connect_all()
-        b.channel.connect_all()
-        assert await until(lambda: "c" in b.channel.connected(), b.peers.get) is None
+        await connect(b, c)
         c.channel.send(PeerId("b"), b"I am a")
         assert await b.messages.get() == ("c", b"I am a")
         wrong = dict(b.endpoint.roster)
@@ -544,9 +566,7 @@ def test_a_flood_is_throttled_and_other_peers_are_still_heard(
         members = await swarm("a", "b", "c")
         a = members["a"]
         await send_raw(members, HELLO_FRAME + frame(MESSAGE, b"x") * 50_000)
-        for name in "ac":
-            members[name].channel.connect_all()
-        await until(lambda: "c" in a.channel.connected(), a.peers.get)
+        await connect(a, members["c"])
         members["c"].channel.send(PeerId("a"), b"me too")
         while (await a.messages.get())[0] != "c":
             pass
@@ -602,10 +622,7 @@ def test_the_queue_to_a_peer_that_does_not_read_is_bounded() -> None:
     async def scenario() -> None:
         members = await swarm("a", "b")
         a, b = members["a"], members["b"]
-        a.channel.connect_all()
-        b.channel.connect_all()
-        await a.peers.get()
-        await b.peers.get()
+        await connect(a, b)
         transport = b.channel._live[PeerId("a")].transport
         transport.pause_reading()
         message = bytes(MAX_CONTROL_BYTES // 4)
@@ -646,8 +663,7 @@ def test_roster_changes_keep_the_other_connections() -> None:
     async def scenario() -> None:
         members = await swarm("a", "b")
         a, b = members["a"], members["b"]
-        for member in (a, b):
-            member.channel.connect_all()
+        await connect(a, b)
         await a.peers.get()
         kept = a.channel._live[PeerId("b")]
         roster = {**a.endpoint.roster, PeerId("c"): Contact("", 0, key_of("c").public)}
@@ -815,9 +831,7 @@ def test_metered_bytes_include_tls_overhead() -> None:
     async def scenario() -> None:
         members = await swarm("a", "b")
         a, b = members["a"], members["b"]
-        for member in members.values():
-            member.channel.connect_all()
-        await a.peers.get()
+        await connect(a, b)
         before, theirs_before = a.meter.total(Plane.CONTROL), b.meter.total(Plane.CONTROL)
         a.channel.send(PeerId("b"), bytes(100_000))
         await b.messages.get()
