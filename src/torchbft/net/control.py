@@ -429,9 +429,9 @@ class ControlChannel:
         self._live[link.peer] = link
         self._last_errors.pop(link.peer, None)
         self._peers[link.peer].connected.set()
+        self._flush(link.peer)  # first, so that the queue has room for what ``on_peer`` sends
         if not link.is_temporary:
             self._on_peer(link.peer, True)
-        self._flush(link.peer)
 
     def _drop(self, link: _ControlLink, reason: str, farewell: str = "") -> None:
         """Close a connection. If it was the live one, report its peer as disconnected."""

@@ -204,25 +204,40 @@ def test_simultaneous_dials_converge_on_one_connection() -> None:
     run(scenario)
 
 
-def test_a_message_that_is_sent_upon_connecting_survives_a_replaced_connection() -> None:
-    """A node tells its setup only then, so the new connection has to be reported too."""
+def greet_upon_connecting(member: ControlPeer) -> None:
+    """Send a message for each reported connection and never again, as a node tells its setup."""
 
+    def on_peer(peer: PeerId, connected: bool) -> None:
+        if connected:
+            member.channel.send(peer, b"my setup")
+
+    member.channel._on_peer = on_peer
+
+
+def test_a_greeting_survives_a_replaced_connection() -> None:
     async def scenario() -> None:
         members = await swarm("a", "b")
         a, b = members["a"], members["b"]
         await connect(b, a)
-        b.channel._live[a.name].transport.pause_reading()  # as if the message were under way
-
-        async def greet() -> None:
-            while True:
-                if await a.peers.get() == ("b", True):
-                    a.channel.send(b.name, b"my setup")
-
-        greeter = asyncio.create_task(greet())
+        greet_upon_connecting(a)  # the first connection's greeting counts as lost
         await a.channel._dial(b.name)
         assert await b.messages.get() == ("a", b"my setup")
         assert a.channel._live[b.name].dialed
-        greeter.cancel()
+        await close_all(members)
+
+    run(scenario)
+
+
+def test_a_greeting_survives_a_queue_that_filled_up_before_the_connection() -> None:
+    async def scenario() -> None:
+        members = await swarm("a", "b")
+        a, b = members["a"], members["b"]
+        greet_upon_connecting(a)
+        for _ in range(control.QUEUE_MESSAGES):
+            a.channel.send(b.name, b"vote")
+        await connect(a, b)
+        while await b.messages.get() != ("a", b"my setup"):
+            pass
         await close_all(members)
 
     run(scenario)
