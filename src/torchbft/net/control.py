@@ -392,7 +392,7 @@ class ControlChannel:
     # Link events
 
     def _new_link(self, peer: PeerId, *, dialed: bool) -> _ControlLink | None:
-        if self._closing or self._peers[peer].cooldown_until > self._loop.time():
+        if self._closing or self._is_cooling_down(peer):
             return None
         existing = [link for link in self._links if link.peer == peer]
         if len(existing) >= LINKS_PER_PEER:
@@ -410,6 +410,8 @@ class ControlChannel:
         elif hello.run_id != self.endpoint.run_id:
             theirs, ours = hello.run_id.hex()[:12], self.endpoint.run_id.hex()[:12]
             self._penalize(link, None, f"different run file (run id {theirs}…, expected {ours}…)")
+        elif self._is_cooling_down(link.peer):
+            link.close("the peer violated the protocol on another connection")
         elif live is None or live.hello is None:
             self._activate(link)
         elif live.hello.instance != hello.instance:
@@ -420,6 +422,9 @@ class ControlChannel:
         else:
             live.close("replaced", "replaced")
             self._activate(link)
+
+    def _is_cooling_down(self, peer: PeerId) -> bool:
+        return self._peers[peer].cooldown_until > self._loop.time()
 
     def _is_preferred(self, link: _ControlLink) -> bool:
         """Whether the member with the lower name dialed this connection."""

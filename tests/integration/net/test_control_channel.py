@@ -205,7 +205,7 @@ def test_simultaneous_dials_converge_on_one_connection() -> None:
 
 
 def greet_upon_connecting(member: ControlPeer) -> None:
-    """Send a message for each reported connection and never again, as a node tells its setup."""
+    """Send a message for each reported connection and never again, as a node sends its setup."""
 
     def on_peer(peer: PeerId, connected: bool) -> None:
         if connected:
@@ -553,6 +553,34 @@ def test_a_protocol_violation_disconnects_the_member_with_a_reason(
         assert reason in a.channel.status()[PeerId("b")]
         assert a.channel.connected() == set()
         assert a.messages.empty()
+        await close_all(members)
+
+    run(scenario)
+
+
+def test_a_connection_that_was_opened_beforehand_does_not_escape_the_cooldown(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(control, "COOLDOWN_SECONDS", LIMIT)
+
+    async def scenario() -> None:
+        members = await swarm("a", "b")
+        a = members["a"]
+        spare: list[asyncio.Transport] = []
+
+        class Silent(asyncio.Protocol):
+            connection_made = spare.append
+
+        await members["b"].endpoint.dial(a.name, CONTROL, lambda peer: Silent())
+        while not a.channel._links:
+            await asyncio.sleep(0)
+        await send_raw(members, frame(MESSAGE, b"before hello"))
+        await a.faults.get()
+        spare[0].write(HELLO_FRAME + frame(MESSAGE, b"back already"))
+        while a.channel._links and a.messages.empty():
+            await asyncio.sleep(0)
+        assert a.messages.empty()
+        assert a.peers.empty()
         await close_all(members)
 
     run(scenario)
