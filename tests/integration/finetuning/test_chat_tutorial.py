@@ -32,12 +32,20 @@ def create_run(hosts, found, join):
         command.finish()
 
 
+def download(name):
+    """Put a model into the cache and return its name. The sites' processes are offline."""
+    transformers = pytest.importorskip("transformers")
+    transformers.AutoTokenizer.from_pretrained(name)
+    transformers.AutoModelForCausalLM.from_pretrained(name)
+    return name
+
+
 @pytest.mark.parametrize("model", ["tiny", further(MODEL)])
 def test_four_sites_find_a_bug_finish_and_serve_with_receipts(tmp_path, save_model, model):
     pytest.importorskip("trl")
     make, found, join, train, mistyped, status, export, serve = blocks(PAGE)
     script, client = blocks(PAGE, "python")
-    path = MODEL if model == MODEL else str(save_model("gpt2", num_hidden_layers=1))
+    path = download(MODEL) if model == MODEL else str(save_model("gpt2", num_hidden_layers=1))
     (port,) = free_ports(1)
     with Hosts(tmp_path, [*NAMES, "client"]) as hosts:
         hosts.env["HF_DATASETS_CACHE"] = str(tmp_path / "datasets")
