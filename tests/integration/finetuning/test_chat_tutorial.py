@@ -41,8 +41,12 @@ def download(name):
 
 
 @pytest.mark.parametrize("model", ["tiny", further(MODEL)])
-def test_four_sites_find_a_bug_finish_and_serve_with_receipts(tmp_path, save_model, model):
+def test_four_sites_find_a_bug_finish_and_serve_with_receipts(
+    tmp_path, save_model, monkeypatch, model
+):
     pytest.importorskip("trl")
+    if model == MODEL:
+        monkeypatch.setattr("hosts.SECONDS", 1200.0)  # four sites train for minutes on two cores
     make, found, join, train, mistyped, status, export, serve = blocks(PAGE)
     script, client = blocks(PAGE, "python")
     path = download(MODEL) if model == MODEL else str(save_model("gpt2", num_hidden_layers=1))
