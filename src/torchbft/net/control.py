@@ -434,7 +434,7 @@ class ControlChannel:
         self._live[link.peer] = link
         self._last_errors.pop(link.peer, None)
         self._peers[link.peer].connected.set()
-        self._flush(link.peer)  # first, so that the queue has room for what ``on_peer`` sends
+        self._flush(link.peer)  # first, since a full queue would drop what ``on_peer`` sends
         if not link.is_temporary:
             self._on_peer(link.peer, True)
 

@@ -32,24 +32,19 @@ def create_run(hosts, found, join):
         command.finish()
 
 
-def download(name):
-    """Put a model into the cache and return its name. The sites' processes are offline."""
-    transformers = pytest.importorskip("transformers")
-    transformers.AutoTokenizer.from_pretrained(name)
-    transformers.AutoModelForCausalLM.from_pretrained(name)
-    return name
-
-
 @pytest.mark.parametrize("model", ["tiny", further(MODEL)])
 def test_four_sites_find_a_bug_finish_and_serve_with_receipts(
-    tmp_path, save_model, monkeypatch, model
+    tmp_path, transformers, save_model, monkeypatch, model
 ):
     pytest.importorskip("trl")
     if model == MODEL:
+        # The sites' processes are offline, so the model has to be in the cache.
+        transformers.AutoTokenizer.from_pretrained(MODEL)
+        transformers.AutoModelForCausalLM.from_pretrained(MODEL)
         monkeypatch.setattr("hosts.SECONDS", 1200.0)  # four sites train for minutes on two cores
     make, found, join, train, mistyped, status, export, serve = blocks(PAGE)
     script, client = blocks(PAGE, "python")
-    path = download(MODEL) if model == MODEL else str(save_model("gpt2", num_hidden_layers=1))
+    path = MODEL if model == MODEL else str(save_model("gpt2", num_hidden_layers=1))
     (port,) = free_ports(1)
     with Hosts(tmp_path, [*NAMES, "client"]) as hosts:
         hosts.env["HF_DATASETS_CACHE"] = str(tmp_path / "datasets")

@@ -197,6 +197,10 @@ def test_simultaneous_dials_converge_on_one_connection() -> None:
             await asyncio.sleep(0)
         assert a.channel._live[b.name].dialed
         assert not b.channel._live[a.name].dialed
+        for member, other in ((a, b), (b, a)):
+            reports = [member.peers.get_nowait() for _ in range(member.peers.qsize())]
+            assert reports.count((other.name, True)) <= 2, "at most one for each dial"
+            assert reports[-1] == (other.name, True)
         a.channel.send(b.name, b"still there")
         assert await b.messages.get() == ("a", b"still there")
         await close_all(members)
@@ -204,7 +208,7 @@ def test_simultaneous_dials_converge_on_one_connection() -> None:
     run(scenario)
 
 
-def greet_upon_connecting(member: ControlPeer) -> None:
+def send_setup_upon_connecting(member: ControlPeer) -> None:
     """Send a message for each reported connection and never again, as a node sends its setup."""
 
     def on_peer(peer: PeerId, connected: bool) -> None:
@@ -214,12 +218,12 @@ def greet_upon_connecting(member: ControlPeer) -> None:
     member.channel._on_peer = on_peer
 
 
-def test_a_greeting_survives_a_replaced_connection() -> None:
+def test_a_setup_message_survives_a_replaced_connection() -> None:
     async def scenario() -> None:
         members = await swarm("a", "b")
         a, b = members["a"], members["b"]
         await connect(b, a)
-        greet_upon_connecting(a)  # the first connection's greeting counts as lost
+        send_setup_upon_connecting(a)  # only now, as if the first message had been lost
         await a.channel._dial(b.name)
         assert await b.messages.get() == ("a", b"my setup")
         assert a.channel._live[b.name].dialed
@@ -228,11 +232,11 @@ def test_a_greeting_survives_a_replaced_connection() -> None:
     run(scenario)
 
 
-def test_a_greeting_survives_a_queue_that_filled_up_before_the_connection() -> None:
+def test_a_setup_message_survives_a_queue_that_filled_up_before_the_connection() -> None:
     async def scenario() -> None:
         members = await swarm("a", "b")
         a, b = members["a"], members["b"]
-        greet_upon_connecting(a)
+        send_setup_upon_connecting(a)
         for _ in range(control.QUEUE_MESSAGES):
             a.channel.send(b.name, b"vote")
         await connect(a, b)
